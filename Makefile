@@ -55,7 +55,7 @@ $(RUNTIME_STAMP): pyproject.toml requirements.lock Makefile
 	    echo "make setup: $$python cannot create environments; on Debian and Ubuntu: apt-get install python3-venv" >&2; exit 1; }; \
 	fi
 	@$(INSTALL) .
-	@$(BIN)/python -c 'import kvclient.cli.program, kvclient.cli.commands.keys, kvstore.cli.server' # caches the bytecode that the commands need
+	@$(BIN)/python -c 'import kvcli.program, kvcli.commands.keys, kvstore.cli.server' # caches the bytecode that the commands need
 	@touch $@
 
 $(STAMP): $(RUNTIME_STAMP)
@@ -106,12 +106,12 @@ lint: setup ## Check style, import rules and generated files
 	$(BIN)/ruff format --check .
 	$(BIN)/lint-imports
 	$(GENERATE_PROTOS) --check
-	$(BIN)/python client/copy_signatures.py --check
+	$(BIN)/python client/generate_blocking.py --check
 
 .PHONY: types
 types: setup ## Type-check with mypy
 	$(BIN)/mypy
-	$(BIN)/mypy examples protos/generate.py client/copy_signatures.py
+	$(BIN)/mypy examples protos/generate.py client/generate_blocking.py
 
 .PHONY: require-linux
 require-linux:
@@ -192,9 +192,9 @@ image: ## Build the container image `kvstore` with Docker
 protos: setup ## Regenerate the protobuf modules after editing a .proto file
 	$(GENERATE_PROTOS)
 
-.PHONY: signatures
-signatures: setup ## Copy the signatures and docstrings of the asyncio client to the blocking one
-	$(BIN)/python client/copy_signatures.py
+.PHONY: blocking
+blocking: setup ## Generate the blocking client's methods from the asyncio client
+	$(BIN)/python client/generate_blocking.py
 
 .PHONY: bench
 bench: setup ## List the benchmark suites, or run one: make bench ARGS="scaling --quick"

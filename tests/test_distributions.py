@@ -14,8 +14,8 @@ from tests.environment import USER_ENVIRONMENT
 pytestmark = pytest.mark.slow
 
 PACKAGES = {
-    ".": ("kvstore", "client/kvclient", "client/kvcommon", "protos/kvproto", "simulator/kvsim"),
-    "client": ("client/kvclient", "client/kvcommon", "protos/kvproto"),
+    ".": ("kvstore", "client/kvcli", "client/kvclient", "client/kvcommon", "protos/kvproto", "simulator/kvsim"),
+    "client": ("client/kvcli", "client/kvclient", "client/kvcommon", "protos/kvproto"),
 }
 LEFTOVERS = (
     "build/lib/kvclient/removed.py",

@@ -76,7 +76,7 @@ def test_client_distribution_requires_exactly_what_the_client_imports() -> None:
                 modules |= {node.module, *(f"{node.module}.{alias.name}" for alias in node.names)}
     assert not [module for module in modules if module.endswith("_pb2_grpc")]  # the stubs import grpcio
     packages = {module.partition(".")[0] for module in modules} - sys.stdlib_module_names
-    packages -= {"kvclient", "kvcommon", "kvproto", "typing_extensions"}  # only type checkers import the last
+    packages -= {"kvcli", "kvclient", "kvcommon", "kvproto", "typing_extensions"}  # only type checkers import the last
     packages.add("hpack")  # h2 imports it, but accepts versions that are slow on hostile headers
     required = {Requirement(text).name for text in CLIENT["project"]["dependencies"]}
     distributions = {"dotenv": "python-dotenv", "google": "protobuf", "tomli_w": "tomli-w", "yaml": "pyyaml"}

@@ -17,153 +17,72 @@ those types by name, as in `from kvclient import Lock`. `from kvclient import *`
 shadow standard library names such as `Lock` and `Event`.
 """
 
-from typing import TYPE_CHECKING
+import importlib
+from typing import TYPE_CHECKING, Any
 
-from kvclient._collector import collector_paused
+from kvclient.errors import ClientClosed as ClientClosed
+from kvclient.errors import ClusterBehind as ClusterBehind
+from kvclient.errors import ClusterChanged as ClusterChanged
+from kvclient.errors import Compacted as Compacted
+from kvclient.errors import DeadlineExceeded as DeadlineExceeded
+from kvclient.errors import FailedPrecondition as FailedPrecondition
+from kvclient.errors import InvalidArgument as InvalidArgument
+from kvclient.errors import KvError as KvError
+from kvclient.errors import LeaseLost as LeaseLost
+from kvclient.errors import NotAcquired as NotAcquired
+from kvclient.errors import NotFound as NotFound
+from kvclient.errors import PermissionDenied as PermissionDenied
+from kvclient.errors import QuotaExceeded as QuotaExceeded
+from kvclient.errors import RequestRejected as RequestRejected
+from kvclient.errors import ResourceExhausted as ResourceExhausted
+from kvclient.errors import Unavailable as Unavailable
+from kvclient.errors import UnknownOutcome as UnknownOutcome
+from kvclient.model.transaction import Compare as Compare
+from kvclient.model.transaction import Delete as Delete
+from kvclient.model.transaction import Get as Get
+from kvclient.model.transaction import Increment as Increment
+from kvclient.model.transaction import Put as Put
+from kvclient.model.values import BYTES as BYTES
+from kvclient.model.values import JSON as JSON
+from kvclient.model.values import TEXT as TEXT
+from kvclient.model.values import Codec as Codec
+from kvclient.model.values import UndecodableValue as UndecodableValue
+from kvclient.recipes._update import DELETE as DELETE
 
-with collector_paused():
-    from kvclient import types
-    from kvclient.async_client import AsyncClient
-    from kvclient.blocking.client import Client
-    from kvclient.errors import (
-        ClientClosed,
-        ClusterBehind,
-        ClusterChanged,
-        Compacted,
-        DeadlineExceeded,
-        FailedPrecondition,
-        InvalidArgument,
-        KvError,
-        LeaseLost,
-        NotAcquired,
-        NotFound,
-        PermissionDenied,
-        QuotaExceeded,
-        RequestRejected,
-        ResourceExhausted,
-        Unavailable,
-        UnknownOutcome,
-    )
-    from kvclient.model.transaction import Compare, Delete, Get, Increment, Put
-    from kvclient.model.values import BYTES, JSON, TEXT, Codec, UndecodableValue
-    from kvclient.recipes._update import DELETE
-
-# isort: off
 if TYPE_CHECKING:
-    # The form `X as X` tells type checkers that X is exported, although it is not in `__all__`. Pyright would not treat
-    # the names from `from kvclient.types import *` as exported, because this module has an `__all__`.
-    from kvclient.types import (
-        Alarm as Alarm,
-        AsyncAuth as AsyncAuth,
-        AsyncChanges as AsyncChanges,
-        AsyncCluster as AsyncCluster,
-        AsyncElection as AsyncElection,
-        AsyncGroup as AsyncGroup,
-        AsyncGroupMember as AsyncGroupMember,
-        AsyncLeadership as AsyncLeadership,
-        AsyncLease as AsyncLease,
-        AsyncLive as AsyncLive,
-        AsyncLock as AsyncLock,
-        AsyncMaintenance as AsyncMaintenance,
-        AsyncMirror as AsyncMirror,
-        AsyncNamespace as AsyncNamespace,
-        AsyncObserver as AsyncObserver,
-        AsyncQuotas as AsyncQuotas,
-        AsyncReadWriteLock as AsyncReadWriteLock,
-        AsyncSemaphore as AsyncSemaphore,
-        AsyncTransaction as AsyncTransaction,
-        AsyncWatch as AsyncWatch,
-        Auth as Auth,
-        AuthStatus as AuthStatus,
-        CallerUsage as CallerUsage,
-        Change as Change,
-        ClientOptions as ClientOptions,
-        Changes as Changes,
-        Cluster as Cluster,
-        Comparison as Comparison,
-        DeleteResult as DeleteResult,
-        Diff as Diff,
-        Difference as Difference,
-        Duration as Duration,
-        Election as Election,
-        EndpointCallers as EndpointCallers,
-        EndpointHash as EndpointHash,
-        EndpointStatus as EndpointStatus,
-        Event as Event,
-        Group as Group,
-        GroupMember as GroupMember,
-        KeyValue as KeyValue,
-        Leadership as Leadership,
-        Lease as Lease,
-        LeaseRef as LeaseRef,
-        LeaseStatus as LeaseStatus,
-        Live as Live,
-        Lock as Lock,
-        Maintenance as Maintenance,
-        Member as Member,
-        Mirror as Mirror,
-        MirrorSnapshot as MirrorSnapshot,
-        Moment as Moment,
-        Namespace as Namespace,
-        Observer as Observer,
-        Permission as Permission,
-        Plan as Plan,
-        PrefixUsage as PrefixUsage,
-        PutResult as PutResult,
-        Quota as Quota,
-        QuotaList as QuotaList,
-        Quotas as Quotas,
-        RangeOptions as RangeOptions,
-        RangeResult as RangeResult,
-        ReadWriteLock as ReadWriteLock,
-        Semaphore as Semaphore,
-        Transaction as Transaction,
-        TxnResult as TxnResult,
-        Watch as Watch,
-    )
+    from kvclient import types as types
+    from kvclient.async_client import AsyncClient as AsyncClient
+    from kvclient.blocking.client import Client as Client
+    from kvclient.types import *  # noqa: F403
 else:
+    _CLIENTS = {"AsyncClient": "kvclient.async_client", "Client": "kvclient.blocking.client"}
+    __all__ = sorted(
+        [*_CLIENTS, *(name for name in globals() if name[0].isupper() and name not in ("TYPE_CHECKING", "Any"))]
+    )
+
+    def _import_library() -> Any:
+        """Import the whole library, when a program first asks for a client or a type. Return `kvclient.types`.
+
+        From then on, no call imports anything. So a program that has a client can fork, handle signals or change its
+        user. The imports are not at the top of this module because `kv-client` starts faster without most of them.
+        """
+        importlib.import_module("kvclient.api.copy")  # the types import every other feature
+        return importlib.import_module("kvclient.types")
 
     def __getattr__(name: str) -> object:
-        if name not in types.__all__:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(types, name)
+        if name[0].isupper() or name == "types":  # any other name is a submodule, for which Python asks here first
+            types = _import_library()
+            if name in _CLIENTS:
+                return getattr(importlib.import_module(_CLIENTS[name]), name)
+            if name in types.__all__:
+                return getattr(types, name)
+            if name == "types":
+                return types
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
     def __dir__() -> list[str]:
-        return sorted({*globals(), *types.__all__})
-# isort: on
+        return sorted({*globals(), *__all__, *_import_library().__all__})
 
-__all__ = [
-    "BYTES",
-    "DELETE",
-    "JSON",
-    "TEXT",
-    "AsyncClient",
-    "Client",
-    "ClientClosed",
-    "ClusterBehind",
-    "ClusterChanged",
-    "Codec",
-    "Compacted",
-    "Compare",
-    "DeadlineExceeded",
-    "Delete",
-    "FailedPrecondition",
-    "Get",
-    "Increment",
-    "InvalidArgument",
-    "KvError",
-    "LeaseLost",
-    "NotAcquired",
-    "NotFound",
-    "PermissionDenied",
-    "Put",
-    "QuotaExceeded",
-    "RequestRejected",
-    "ResourceExhausted",
-    "Unavailable",
-    "UndecodableValue",
-    "UnknownOutcome",
-]
 
 # The version is written out instead of being read from the package metadata. Metadata is looked up by the name of a
 # distribution, and two different distributions ship this package.

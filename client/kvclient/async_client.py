@@ -11,19 +11,18 @@ A *stored key* is a key as the server sees it, including the prefix of the clien
 # ruff: noqa: SLF001  # a transaction is part of its client
 
 import inspect
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from os import PathLike
 from types import EllipsisType
 from typing import Any, Generic, Literal, Protocol, Self, TypeVar, Unpack, cast, overload
 
-from kvclient import _deferred, types
+from kvclient import api, recipes
 from kvclient._connection import calls
 from kvclient._connection.calls import Call, RangeOptions, Scan, grant_call, revoke_call
-from kvclient._connection.context import ClientContext, remaining_s
+from kvclient._connection.context import ClientContext
 from kvclient._connection.manager import ConnectionManager, Dispatcher
-from kvclient._connection.retry import validate_timeout
 from kvclient._connection.session.driver import StreamUnsupported
 from kvclient._connection.session.pending import PendingCall
 from kvclient.errors import ClientClosed, Code, FailedPrecondition, InvalidArgument, OutOfRange
@@ -37,8 +36,11 @@ from kvclient.model.arguments import (
     to_lease_ttl_s,
     to_seconds,
     to_ttl_s,
+    validate_timeout,
 )
+from kvclient.model.changes import Diff, Plan, decode_plan
 from kvclient.model.keys import KeyRange, Text, bounded_range, key_or_prefix, prefix_range, to_bytes, to_printable
+from kvclient.model.moments import parse_moment
 from kvclient.model.results import (
     DeleteResult,
     EndpointStatus,
@@ -69,7 +71,7 @@ from kvclient.options import ClientOptions, parse_environment, parse_url, refuse
 from kvclient.recipes import _counter
 from kvclient.recipes._swap import swap_call
 from kvclient.recipes._update import ATTEMPTS_PER_READ, AsyncUpdater, UpdateState
-from kvclient.shared.clock import monotonic
+from kvclient.shared.clock import monotonic, remaining_s
 from kvclient.shared.credentials import Credentials
 
 __all__ = ["AsyncClient", "AsyncNamespace", "AsyncTransaction"]
@@ -83,6 +85,12 @@ def _check_revision(revision: int) -> None:
         raise ValueError(
             f"a revision must be positive, or 0 for the latest, not {revision}; for earlier values, use history()"
         )
+
+
+def _to_keys(keys: Iterable[Text], prefix: bytes = b"") -> list[bytes]:
+    if isinstance(keys, str | bytes):
+        raise TypeError(f"expected a collection of keys, not the single key {keys!r}")
+    return [prefix + to_bytes(key) for key in keys]
 
 
 def describe_client(client: object, endpoints: Iterable[str], prefix: bytes) -> str:
@@ -408,10 +416,8 @@ class AsyncClient(Generic[V]):
 
         The other arguments and the errors are the same as for `get`. One request is sent for every 128 keys.
         """
-        if isinstance(keys, str | bytes):
-            raise TypeError(f"keys must be a collection of keys, not the single key {keys!r}")
+        stored_keys = _to_keys(keys, self.prefix)
         revision, timeout = await self._resolve(revision, timeout)
-        stored_keys = [self._key(key) for key in keys]
         deadline = monotonic() + self._context.timeout_or_default(timeout)
 
         ask_node = partial(self._get_many_from_node, stored_keys, revision, deadline, serializable=serializable)
@@ -460,7 +466,13 @@ class AsyncClient(Generic[V]):
         return await self._range(bounded_range(start, end, self.prefix), revision, serializable, options, timeout)
 
     def scan(
-        self, prefix: Text, *, revision: Moment = 0, keys_only: bool = False, timeout: Duration | None = None
+        self,
+        prefix: Text,
+        *,
+        revision: Moment = 0,
+        keys_only: bool = False,
+        serializable: bool = False,
+        timeout: Duration | None = None,
     ) -> AsyncIterator[KeyValue[V]]:
         """Iterate over the keys that start with `prefix`, fetching them in pages at a single revision.
 
@@ -469,12 +481,15 @@ class AsyncClient(Generic[V]):
             revision: The revision or the point in time to read at. 0 uses the revision that is current when the first
                 page is read.
             keys_only: Omit the values.
+            serializable: As for `get`.
             timeout: Time limit per page in seconds.
 
         Raises:
             Compacted: If the revision is compacted before the iteration ends.
         """
-        return self._scan(prefix_range(self._key(prefix)), revision, timeout, keys_only=keys_only)
+        return self._scan(
+            prefix_range(self._key(prefix)), revision, timeout, keys_only=keys_only, serializable=serializable
+        )
 
     def watch(
         self,
@@ -485,7 +500,7 @@ class AsyncClient(Generic[V]):
         prev_kv: bool = False,
         puts: bool = True,
         deletes: bool = True,
-    ) -> "types.AsyncWatch[V]":
+    ) -> "api.watch.AsyncWatch[V]":
         """Start watching a key or prefix. With asyncio, start the watch with `async with`, `async for` or `await`.
 
         Args:
@@ -494,16 +509,16 @@ class AsyncClient(Generic[V]):
                 With 0, only the changes made after the watch starts are delivered.
             prev_kv: Include the key's previous state in each event.
         """
-        start = _deferred.history.parse_moment(start_revision) if isinstance(start_revision, str) else start_revision
+        start = parse_moment(start_revision) if isinstance(start_revision, str) else start_revision
         if isinstance(start, int):
             _check_revision(start)
             revision = start
             look_up_start = None
         else:
             revision = 0
-            look_up_start = partial(_deferred.history.to_revision, self._connections, start, None)
+            look_up_start = partial(api.history.to_revision, self._connections, start, None)
 
-        cursor = _deferred.watch.WatchCursor(
+        cursor = api.watch.WatchCursor(
             self._keys(key, prefix=prefix),
             start_revision=revision,
             look_up_start=look_up_start,
@@ -512,7 +527,7 @@ class AsyncClient(Generic[V]):
             deletes=deletes,
             namespace=self.prefix,
         )
-        watch = types.AsyncWatch(self._connections, cursor, timeout_s=self._context.timeout_s, values=self._values)
+        watch = api.watch.AsyncWatch(self._connections, cursor, timeout_s=self._context.timeout_s, values=self._values)
         if start == 0:
             watch._require_prompt_start()
         return watch
@@ -524,7 +539,7 @@ class AsyncClient(Generic[V]):
         check_interval: Duration = CHECK_INTERVAL_S,
         serializable: bool = False,
         timeout: Duration | None = None,
-    ) -> "types.AsyncMirror[V]":
+    ) -> "recipes.mirror.AsyncMirror[V]":
         """Create a local, read-only mapping of the keys under a prefix, which a watch keeps up to date.
 
         Args:
@@ -537,7 +552,7 @@ class AsyncClient(Generic[V]):
             timeout: Time limit for loading the keys, in seconds.
         """
         timeout_s = self._context.timeout_or_default(timeout)
-        updater = _deferred.mirror.MirrorUpdater(
+        updater = recipes.mirror.MirrorUpdater(
             self._connections,
             self._key(prefix),
             interval_s=to_seconds(check_interval),
@@ -545,7 +560,7 @@ class AsyncClient(Generic[V]):
             values=self._values,
             serializable=serializable,
         )
-        return types.AsyncMirror(updater)
+        return recipes.mirror.AsyncMirror(updater)
 
     def live(
         self,
@@ -557,7 +572,7 @@ class AsyncClient(Generic[V]):
         check_interval: Duration = CHECK_INTERVAL_S,
         serializable: bool = False,
         timeout: Duration | None = None,
-    ) -> "types.AsyncLive[T]":
+    ) -> "recipes.live.AsyncLive[T]":
         """Follow the keys under a prefix as settings, whose `value` is the last result of `parse`.
 
         If the keys are invalid when the settings are opened, the parser's error is raised. If they become invalid
@@ -578,7 +593,7 @@ class AsyncClient(Generic[V]):
             serializable: As for `mirror`.
             timeout: Time limit for loading the keys, in seconds.
         """
-        updater = _deferred.live.LiveUpdater(
+        updater = recipes.live.LiveUpdater(
             self._connections,
             self._key(prefix),
             parse,
@@ -589,7 +604,7 @@ class AsyncClient(Generic[V]):
             values=self._values,
             serializable=serializable,
         )
-        return types.AsyncLive(updater)
+        return recipes.live.AsyncLive(updater)
 
     # Writes
 
@@ -640,7 +655,7 @@ class AsyncClient(Generic[V]):
         unchanged_since: Moment | None = None,
         atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> "types.Plan[V]":
+    ) -> Plan[V]:
         """Atomically set many keys, as `kv-client import` does.
 
         As with `put`, a key that has a TTL or a lease becomes permanent. A permanent key that already has the given
@@ -659,18 +674,76 @@ class AsyncClient(Generic[V]):
         Raises:
             ValueError: If `values` is empty, or has a key that does not begin with `prune`.
         """
-        reader = _deferred.plan.KeyReader(self._connections, self.prefix, self._context.timeout_or_default(timeout))
         raw_values = {to_bytes(key): encode_value(self._values, value) for key, value in values.items()}
-        prune_prefix = None if prune is None else to_bytes(prune)
+        run = partial(api.plan.put_many, values=raw_values, prune=None if prune is None else to_bytes(prune))
+        return await self._change_many(run, unchanged_since, timeout, dry_run=dry_run, atomic=atomic)
+
+    async def copy(
+        self,
+        source: Text,
+        destination: Text,
+        *,
+        prefix: bool = False,
+        exclude: Iterable[Text] = (),
+        dry_run: bool = False,
+        unchanged_since: Moment | None = None,
+        atomic: bool = True,
+        timeout: Duration | None = None,
+    ) -> Plan[V]:
+        """Atomically copy a key, or the keys under a prefix, as `kv-client cp` does.
+
+        Keys at the destination are overwritten, and the destination's other keys are kept. Keys with a TTL or a lease
+        are not copied. For `dry_run`, `unchanged_since`, `atomic`, `timeout` and the other errors, see `rollback`.
+
+        Args:
+            prefix: Copy all keys that start with `source`, and replace that beginning with `destination`. No `/` is
+                added to either name, so write `copy("staging/", "prod/", prefix=True)`.
+            exclude: Keys and subfolders to leave out, by their names within `source`. A final `*` matches any ending.
+
+        Raises:
+            NothingToCopy: If there is no permanent key to copy, or an excluded name matches no key under either prefix.
+            DestinationHasLease: If a key that would be overwritten has a TTL or a lease.
+            ValueError: If a name is empty or both are equal, or if `atomic` is False and one prefix contains the other.
+        """
+        change = api.copy.Copy(
+            to_bytes(source), to_bytes(destination), is_folder=prefix, deletes_source=False, excluded=_to_keys(exclude)
+        )
+        return await self._change_many(change.run, unchanged_since, timeout, dry_run=dry_run, atomic=atomic)
+
+    async def move(
+        self,
+        source: Text,
+        destination: Text,
+        *,
+        prefix: bool = False,
+        exclude: Iterable[Text] = (),
+        dry_run: bool = False,
+        unchanged_since: Moment | None = None,
+        atomic: bool = True,
+        timeout: Duration | None = None,
+    ) -> Plan[V]:
+        """Atomically copy keys and delete the originals, as `kv-client mv` does. See `copy`."""
+        change = api.copy.Copy(
+            to_bytes(source), to_bytes(destination), is_folder=prefix, deletes_source=True, excluded=_to_keys(exclude)
+        )
+        return await self._change_many(change.run, unchanged_since, timeout, dry_run=dry_run, atomic=atomic)
+
+    async def _change_many(
+        self,
+        run: Callable[..., Coroutine[Any, Any, Plan]],
+        unchanged_since: Moment | None,
+        timeout: Duration | None,
+        *,
+        dry_run: bool,
+        atomic: bool,
+    ) -> Plan[V]:
+        """Call `run` with a `KeyReader` and the options of a planner, and decode the plan that it returns."""
+        reader = api.plan.KeyReader(self._connections, self.prefix, self._context.timeout_or_default(timeout))
         base = None
         if unchanged_since is not None:
             base, _ = await self._resolve(unchanged_since, timeout)
-
-        work = _deferred.plan.put_many(
-            reader, raw_values, prune=prune_prefix, unchanged_since=base, dry_run=dry_run, atomic=atomic
-        )
-        plan = await self._dispatcher.run_on_loop(work)
-        return _deferred.plan.decode_plan(self._values, plan)
+        plan = await self._dispatcher.run_on_loop(run(reader, unchanged_since=base, dry_run=dry_run, atomic=atomic))
+        return decode_plan(self._values, plan)
 
     async def delete(self, key: Text, *, prefix: bool = False, timeout: Duration | None = None) -> DeleteResult:
         """Delete one key. With `prefix=True`, atomically delete all keys that start with `key`.
@@ -856,7 +929,7 @@ class AsyncClient(Generic[V]):
 
     def history(
         self, key: Text, *, prefix: bool = False, since: Moment | None = None, timeout: Duration | None = None
-    ) -> "types.AsyncChanges[V]":
+    ) -> "api.changes.AsyncChanges[V]":
         """Iterate over the past changes of a key or prefix, oldest first, fetching them in pages.
 
         The iteration stops at the revision that was current when the iteration began.
@@ -874,7 +947,7 @@ class AsyncClient(Generic[V]):
             OutOfRange: If `since` is in the future, or a compaction discards changes that the iteration has not read
                 yet.
         """
-        return types.AsyncChanges(self._dispatcher, self._history(key, timeout, prefix=prefix), since)
+        return api.changes.AsyncChanges(self._dispatcher, self._history(key, timeout, prefix=prefix), since)
 
     async def revision_at(self, moment: Moment, *, timeout: Duration | None = None) -> int:
         """Return the revision that was current at a point in time, such as `"15m"` for 15 minutes ago.
@@ -896,7 +969,7 @@ class AsyncClient(Generic[V]):
         *,
         prefix: bool = False,
         timeout: Duration | None = None,
-    ) -> "types.Diff[V]":
+    ) -> Diff[V]:
         """Compare a key or prefix at two revisions or points in time.
 
         A key that was changed and then changed back to the same value is not reported.
@@ -924,7 +997,7 @@ class AsyncClient(Generic[V]):
         unchanged_since: Moment | None = None,
         atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> "types.Plan[V]":
+    ) -> Plan[V]:
         """Atomically restore a key or prefix to its earlier values.
 
         The rollback is a new write, so watchers see it and it can be rolled back too.
@@ -977,11 +1050,11 @@ class AsyncClient(Generic[V]):
         else:
             raise ValueError("pass either `to` or `changes`, not both")
         plan = await self._dispatcher.run_on_loop(work)
-        return _deferred.plan.decode_plan(self._values, plan)
+        return decode_plan(self._values, plan)
 
     # Leases and coordination
 
-    def lease(self, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> "types.AsyncLease":
+    def lease(self, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> "api.lease.AsyncLease":
         """Create a lease that is renewed automatically until it is released.
 
         The lease is not granted until you enter it with `with` or call `acquire`. If you only want a key to expire,
@@ -991,7 +1064,7 @@ class AsyncClient(Generic[V]):
             ttl: Time to live in seconds, at least 1.
             timeout: Time limit for granting or revoking the lease, in seconds.
         """
-        return types.AsyncLease(self._connections, ttl_s=ttl, timeout_s=self._context.timeout_or_default(timeout))
+        return api.lease.AsyncLease(self._connections, ttl_s=ttl, timeout_s=self._context.timeout_or_default(timeout))
 
     async def grant_lease(self, ttl: Duration, *, lease_id: int = 0, timeout: Duration | None = None) -> LeaseStatus:
         """Create a lease that is not renewed automatically. For automatic renewal, use `lease`.
@@ -1013,7 +1086,7 @@ class AsyncClient(Generic[V]):
     async def renew_lease(self, lease: LeaseRef, *, timeout: Duration | None = None) -> int:
         """Renew a lease once, and return its new TTL in seconds, or 0 if it does not exist."""
         timeout_s = self._context.timeout_or_default(timeout)
-        renewal = _deferred.renewal.renew_once(
+        renewal = api.renewal.renew_once(
             self._connections, to_lease_id(lease), timeout_s, cluster_id=self._context.cluster.id
         )
         return await self._dispatcher.run_on_loop(renewal)
@@ -1037,7 +1110,7 @@ class AsyncClient(Generic[V]):
 
     async def list_leases(self, *, timeout: Duration | None = None) -> tuple[int, ...]:
         """Return the ids of all leases."""
-        return await self._run_unary(_deferred.lease.list_call(), timeout)
+        return await self._run_unary(api.lease.list_call(), timeout)
 
     def lock(
         self,
@@ -1046,7 +1119,7 @@ class AsyncClient(Generic[V]):
         *,
         timeout: Duration | None = None,
         holder: Text | EllipsisType | None = ...,
-    ) -> "types.AsyncLock":
+    ) -> "recipes.locks.AsyncLock":
         """Create a distributed lock. Like a `threading.Lock`, it is not held until `with` or `acquire` takes it.
 
         Args:
@@ -1059,16 +1132,20 @@ class AsyncClient(Generic[V]):
                 console. It is truncated to 200 bytes. The default is the host name and the process id, as they are when
                 the lock is acquired. With None or "", no description is stored.
         """
-        return types.AsyncLock(self._connections, name, ttl_s=ttl, wait_s=timeout, holder=holder, namespace=self.prefix)
+        return recipes.locks.AsyncLock(
+            self._connections, name, ttl_s=ttl, wait_s=timeout, holder=holder, namespace=self.prefix
+        )
 
-    def election(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> "types.AsyncElection[V]":
+    def election(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> "recipes.locks.AsyncElection[V]":
         """Create a handle for campaigning in or observing a leader election.
 
         Args:
             name: The non-empty election name, as for `lock`.
             ttl: Seconds until the leadership ends if the leader dies, at least 1.
         """
-        return types.AsyncElection(self._connections, name, ttl_s=ttl, namespace=self.prefix, values=self._values)
+        return recipes.locks.AsyncElection(
+            self._connections, name, ttl_s=ttl, namespace=self.prefix, values=self._values
+        )
 
     def semaphore(
         self,
@@ -1078,7 +1155,7 @@ class AsyncClient(Generic[V]):
         *,
         timeout: Duration | None = None,
         holder: Text | EllipsisType | None = ...,
-    ) -> "types.AsyncSemaphore":
+    ) -> "recipes.semaphore.AsyncSemaphore":
         """Create a distributed semaphore. The other arguments are the same as for `lock`.
 
         Args:
@@ -1086,7 +1163,7 @@ class AsyncClient(Generic[V]):
                 queue, including the current holders. The cluster does not enforce a common limit: if callers pass
                 different values, each caller waits according to its own `limit`.
         """
-        return types.AsyncSemaphore(
+        return recipes.semaphore.AsyncSemaphore(
             self._connections, name, limit, ttl_s=ttl, wait_s=timeout, holder=holder, namespace=self.prefix
         )
 
@@ -1097,13 +1174,13 @@ class AsyncClient(Generic[V]):
         *,
         timeout: Duration | None = None,
         holder: Text | EllipsisType | None = ...,
-    ) -> "types.AsyncReadWriteLock":
+    ) -> "recipes.semaphore.AsyncReadWriteLock":
         """Create a distributed lock for many readers or one writer. The arguments are the same as for `lock`."""
-        return types.AsyncReadWriteLock(
+        return recipes.semaphore.AsyncReadWriteLock(
             self._connections, name, ttl_s=ttl, wait_s=timeout, holder=holder, namespace=self.prefix
         )
 
-    def group(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> "types.AsyncGroup[V]":
+    def group(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> "recipes.group.AsyncGroup[V]":
         """Create a handle for joining or observing a group of live members.
 
         Args:
@@ -1111,7 +1188,7 @@ class AsyncClient(Generic[V]):
                 members' keys are there. Nested names are independent: `app/web` is a separate group from `app`.
             ttl: Seconds until a member that has died is dropped.
         """
-        return types.AsyncGroup(
+        return recipes.group.AsyncGroup(
             self._connections, name, ttl_s=to_lease_ttl_s(ttl), namespace=self.prefix, values=self._values
         )
 
@@ -1135,24 +1212,24 @@ class AsyncClient(Generic[V]):
         return await self._run_unary(calls.members(serializable=serializable), timeout)
 
     @property
-    def cluster(self) -> "types.AsyncCluster":
+    def cluster(self) -> "api.cluster.AsyncCluster":
         """The API that adds, promotes and removes members, and changes their peer addresses."""
-        return types.AsyncCluster(self._connections)
+        return api.cluster.AsyncCluster(self._connections)
 
     @property
-    def auth(self) -> "types.AsyncAuth":
+    def auth(self) -> "api.auth.AsyncAuth":
         """The API that manages users, roles and permissions."""
-        return types.AsyncAuth(self._connections)
+        return api.auth.AsyncAuth(self._connections)
 
     @property
-    def maintenance(self) -> "types.AsyncMaintenance":
+    def maintenance(self) -> "api.maintenance.AsyncMaintenance":
         """The maintenance API: compaction, snapshots, alarms and leadership transfer."""
-        return types.AsyncMaintenance(self._connections)
+        return api.maintenance.AsyncMaintenance(self._connections)
 
     @property
-    def quotas(self) -> "types.AsyncQuotas":
+    def quotas(self) -> "api.quotas.AsyncQuotas":
         """The API that sets, lists and removes the storage quotas of folders."""
-        return types.AsyncQuotas(self._connections)
+        return api.quotas.AsyncQuotas(self._connections)
 
     # Helpers
 
@@ -1170,7 +1247,7 @@ class AsyncClient(Generic[V]):
             _check_revision(moment)
             return moment, timeout
         deadline = monotonic() + self._context.timeout_or_default(timeout)
-        revision = await self._dispatcher.run_on_loop(_deferred.history.to_revision(self._connections, moment, timeout))
+        revision = await self._dispatcher.run_on_loop(api.history.to_revision(self._connections, moment, timeout))
         return revision, remaining_s(deadline, monotonic())
 
     async def _commit(self, txn: ClientTransaction[V], timeout: Duration | None) -> TxnResult[V]:
@@ -1186,8 +1263,8 @@ class AsyncClient(Generic[V]):
         result = await self._run(call, timeout)
         return decode_range(self._values, result, keys_only=options.get("keys_only", False))
 
-    def _history(self, key: Text, timeout: Duration | None, *, prefix: bool) -> "_deferred.history.History[V]":
-        return _deferred.history.History(
+    def _history(self, key: Text, timeout: Duration | None, *, prefix: bool) -> "api.history.History[V]":
+        return api.history.History(
             self._connections, key, prefix=prefix, namespace=self.prefix, values=self._values, timeout=timeout
         )
 
@@ -1199,10 +1276,10 @@ class AsyncClient(Generic[V]):
         return key_or_prefix(self._key(key), prefix=prefix)
 
     async def _scan(
-        self, keys: KeyRange, moment: Moment, timeout: Duration | None, *, keys_only: bool
+        self, keys: KeyRange, moment: Moment, timeout: Duration | None, *, keys_only: bool, serializable: bool
     ) -> AsyncIterator[KeyValue[V]]:
         revision, _ = await self._resolve(moment, timeout)
-        scan = Scan(keys, revision=revision, keys_only=keys_only)
+        scan = Scan(keys, revision=revision, keys_only=keys_only, serializable=serializable)
         values = cast("Codec[V]", BYTES) if keys_only else self._values
         while scan.next_page_call is not None:
             page = await self._run(scan.next_page_call, timeout)

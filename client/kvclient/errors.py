@@ -179,6 +179,14 @@ class PlanTooLarge(RequestRejected):
     """A `rollback` or `put_many` wrote nothing, because its writes do not fit in one transaction."""
 
 
+class NothingToCopy(NotFound):
+    """A `copy` or `move` wrote nothing, because its source or one of its excluded names matches no permanent key."""
+
+
+class DestinationHasLease(FailedPrecondition):
+    """A `copy` or `move` wrote nothing, because a key that it would overwrite has a TTL or a lease."""
+
+
 class PermissionDenied(RequestRejected):
     """The user lacks permission for the request."""
 

@@ -1,7 +1,7 @@
 """Generates a page of the site for each program, from its `--help` and that of all its commands."""
 
 import click
-from kvclient.cli.program import main as kv_client
+from kvcli.program import main as kv_client
 from kvsim.cli.main import cli as kv_sim
 
 from kvstore.cli import admin, cluster, etcd, server

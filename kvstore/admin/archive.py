@@ -18,7 +18,7 @@ from math import inf
 from pathlib import Path
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
-from kvclient.api.history import format_time
+from kvclient.model.moments import format_time
 from kvproto.command_pb2 import CommandBatch, Entry
 from kvproto.log_pb2 import LogReadResponse
 

@@ -26,7 +26,7 @@ from pathlib import Path
 from time import sleep
 from typing import Final, NamedTuple
 
-from kvclient.api.history import format_time
+from kvclient.model.moments import format_time
 from kvproto.log_pb2 import LogReadResponse
 
 from kvstore.admin.encryption import Identities, Recipients, decrypt_bytes, decrypted, encrypt_bytes

@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 import psutil
-from kvclient.api.history import format_time
+from kvclient.model.moments import format_time
 from kvcommon.backup_files import Position, find_position
 
 from kvstore.acceptor_log.directory import holds_store, is_state_lost, open_state_read_only, pending_replacement

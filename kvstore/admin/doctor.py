@@ -23,8 +23,8 @@ from ssl import SSLContext
 from typing import Any, Final, NamedTuple
 
 from kvclient import Client, KvError
-from kvclient.api.cluster import describe_pending_upgrade
 from kvclient.model.keys import to_printable
+from kvclient.model.upgrades import describe_pending_upgrade
 from kvclient.types import EndpointStatus, Member
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.samples import Sample

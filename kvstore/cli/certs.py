@@ -6,8 +6,8 @@ from pathlib import Path
 from typing import Any
 
 import click
-from kvclient.cli.common import OUTPUT_FORMATS
-from kvclient.cli.parsing.suggestions import SuggestingGroup
+from kvcli.common import OUTPUT_FORMATS
+from kvcli.parsing.suggestions import SuggestingGroup
 from kvcommon.shell import quote
 from rich.console import Console
 from rich.markup import escape

@@ -3,8 +3,8 @@
 from typing import Any, ClassVar
 
 import click
-from kvclient.cli.common import ExitCode, exit_after_broken_pipe, exit_by_signal
-from kvclient.cli.parsing.sections import SectionedGroup
+from kvcli.common import ExitCode, exit_after_broken_pipe, exit_by_signal
+from kvcli.parsing.sections import SectionedGroup
 from kvcommon.key_text import KEY_TEXT_PROBLEM, has_key_text
 
 

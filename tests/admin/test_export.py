@@ -3,8 +3,8 @@
 from functools import partial
 
 import pytest
+from kvcli import formats
 from kvclient import Client
-from kvclient.cli import formats
 
 from tests.admin.test_encrypted_backups import new_key
 from tests.cli.test_admin import admin

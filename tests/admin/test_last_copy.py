@@ -275,7 +275,7 @@ def test_no_command_writes_a_file_of_a_node(sole_node: Path, young_store: Path, 
             assert admin("doctor", endpoint, "--bundle", link).exit_code == 3
             with pytest.raises(PermissionError):
                 client.maintenance.snapshot(file)
-    export = [sys.executable, "-m", "kvclient.cli", "--endpoints", endpoint, "export", "--format", "jsonl", "key"]
+    export = [sys.executable, "-m", "kvcli", "--endpoints", endpoint, "export", "--format", "jsonl", "key"]
     assert (
         "reserved"
         in subprocess.run([*export, sole_node / "high-water"], capture_output=True, text=True, check=False).stderr
@@ -298,7 +298,7 @@ def test_state_of_another_program_reserves_no_names(tmp_path: Path, kv_cluster) 
         connection.execute("CREATE TABLE notes (text)")
     with Client(kv_cluster.endpoint(1), timeout=WAIT_S) as client:
         client.put("app/color", "blue")
-    export = [sys.executable, "-m", "kvclient.cli", "--endpoints", kv_cluster.endpoint(1), "export", "--format=jsonl"]
+    export = [sys.executable, "-m", "kvcli", "--endpoints", kv_cluster.endpoint(1), "export", "--format=jsonl"]
     subprocess.run([*export, "app/", tmp_path / "settings.toml"], check=True)
     assert "color" in (tmp_path / "settings.toml").read_text()
 

@@ -18,7 +18,7 @@ from uuid import uuid4
 import boto3
 import fsspec
 import pytest
-from kvclient.cli.common import ExitCode
+from kvcli.common import ExitCode
 
 from kvstore.acceptor_log.directory import RESTORE_MARKER
 from kvstore.admin.background import CONCURRENCY, map_ahead

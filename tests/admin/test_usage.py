@@ -4,7 +4,7 @@ import json
 
 import pytest
 from click.testing import CliRunner
-from kvclient.cli.program import main
+from kvcli.program import main
 from kvclient.types import PrefixUsage
 
 from kvstore.state.mvcc import history_scans

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
+from kvcli.parsing.credentials import CredentialOptions
 from kvclient import Client
-from kvclient.cli.parsing.credentials import CredentialOptions
 
 from kvstore.acceptor_log.directory import RESTORE_MARKER
 from kvstore.admin import check

@@ -6,9 +6,9 @@ from pathlib import Path
 import click
 import pytest
 from click.testing import CliRunner
+from kvcli.parsing.credentials import CredentialOptions
+from kvcli.program import main as kv_client
 from kvclient import Client
-from kvclient.cli.parsing.credentials import CredentialOptions
-from kvclient.cli.program import main as kv_client
 
 from kvstore.cli import admin, cluster
 

@@ -164,7 +164,7 @@ def test_blank_peers_found_no_cluster(start) -> None:
 
 @pytest.mark.slow
 def test_variables_of_other_programs_cause_no_warning(start) -> None:
-    sources = [*ROOT.glob("kvstore/**/*.py"), *ROOT.glob("client/kvclient/**/*.py")]
+    sources = [*ROOT.glob("kvstore/**/*.py"), *ROOT.glob("client/kvcli*/**/*.py")]
     used = {name for path in sources for name in re.findall(r'"(KV_[A-Z_]+[A-Z])"', path.read_text())}
     own = {"KV_FAILPOINTS", *(f"KV_{option.name.upper()}" for option in server.command.params)}
     variables = dict.fromkeys(used - own, "1") | {"KV_VERSION": "1.0.0"}

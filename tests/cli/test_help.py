@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import click
 import pytest
 from click.testing import CliRunner
-from kvclient.cli.program import main as kv_client
+from kvcli.program import main as kv_client
 
 from docs.config.command_reference import render
 from kvstore.cli import admin, server

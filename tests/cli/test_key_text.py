@@ -13,9 +13,9 @@ import trustme
 from click.testing import CliRunner
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+from kvcli.parsing.credentials import CredentialOptions
+from kvcli.program import main as kv_client
 from kvclient import AsyncClient, Client
-from kvclient.cli.parsing.credentials import CredentialOptions
-from kvclient.cli.program import main as kv_client
 from kvcommon.key_text import has_key_text
 
 import kvstore

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from argon2 import PasswordHasher
 from click.testing import CliRunner
+from kvcli.program import main as kv_client
 from kvclient import Client
-from kvclient.cli.program import main as kv_client
 from kvsim.cli import main as sim
 
 from kvstore.cli import admin, cluster, etcd, server

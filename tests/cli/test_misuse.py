@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import click
 import pytest
 from click.testing import CliRunner
-from kvclient.cli.program import main as kv_client
+from kvcli.program import main as kv_client
 from kvsim.cli.main import cli as kv_sim
 
 import kvstore

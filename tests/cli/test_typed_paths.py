@@ -4,7 +4,7 @@ import os
 
 import pytest
 from click.testing import CliRunner
-from kvclient.cli.program import main as kv_client
+from kvcli.program import main as kv_client
 
 import kvstore
 from kvstore.cli import admin, cluster, etcd, server

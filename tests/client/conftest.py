@@ -81,7 +81,7 @@ def cli(monkeypatch, server) -> CliRunner:
 @pytest.fixture
 def patient_short_waits(monkeypatch) -> None:
     """Keep a short `wait_for` on the real clock from taking a busy machine for an outage."""
-    monkeypatch.setattr("kvclient.recipes.informer._SHORTEST_TIMEOUT_S", WAIT_S)
+    monkeypatch.setattr("kvclient.shared.backoff._SHORTEST_TIMEOUT_S", WAIT_S)
 
 
 @pytest.fixture

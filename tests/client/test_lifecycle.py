@@ -216,7 +216,7 @@ assert type(theirs) is not type(ours)
 
 @pytest.mark.slow
 def test_client_does_not_import_the_server():
-    run_python("import sys, kvclient.cli.program; assert not [m for m in sys.modules if m.startswith('kvstore')]")
+    run_python("import sys, kvcli.program; assert not [m for m in sys.modules if m.startswith('kvstore')]")
 
 
 BOTH_CLIENTS_SCRIPT = """

@@ -8,9 +8,9 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from kvcli.processes.runner import run_command
 from kvclient import AsyncClient
 from kvclient.api import maintenance
-from kvclient.cli.processes.runner import run_command
 
 pytestmark = pytest.mark.kv_cluster(nodes=1)
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from kvcli.program import main as kv_client
 from kvclient import Client
-from kvclient.cli.program import main as kv_client
 from kvclient.shared.contexts import contexts_path, read_contexts
 from kvclient.shared.credentials import read_password
 
@@ -127,7 +127,7 @@ def test_tilde_is_expanded_in_every_path(monkeypatch, home, files) -> None:
 def run_with_memory_cap(*arguments: str) -> tuple[int, list[str]]:
     """Run `kv-client get` with 1 GB of memory and 10 s of CPU time. Return its status and its lines of errors."""
     command = ["sh", "-c", 'ulimit -v 1000000 && ulimit -t 10 && exec "$@"', "sh"]
-    command += [sys.executable, "-m", "kvclient.cli", *arguments, "get", "key"]
+    command += [sys.executable, "-m", "kvcli", *arguments, "get", "key"]
     result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
     return result.returncode, result.stderr.splitlines()
 

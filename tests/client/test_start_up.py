@@ -1,5 +1,6 @@
-"""Short programs load only the modules that they use, and the other modules can be loaded at any later time."""
+"""Commands load only the modules that they use, and an application that has a client imports nothing more."""
 
+import pkgutil
 import subprocess
 import sys
 import textwrap
@@ -31,7 +32,7 @@ def test_short_command_loads_few_modules(endpoint, command):
         import atexit
         before = set(sys.modules)
         atexit.register(lambda: print(*set(sys.modules) - before))
-        from kvclient.cli import main
+        from kvcli import main
         main()
     """
     loaded = set(run(program, "--endpoints", endpoint, *command.split()).splitlines()[-1].split())
@@ -44,59 +45,21 @@ def test_import_loads_no_recipe_and_leaves_the_collector_as_it_was():
     assert not UNUSED & set(run(f"{program}; print(*sys.modules)").split())
 
 
-def test_first_use_needs_no_access_to_files():
-    """The process may have dropped its rights, or an upgrade may have replaced the files."""
-    run("""
+@pytest.mark.parametrize("client", ["Client", "AsyncClient"])
+def test_application_with_a_client_has_imported_every_feature(client):
+    """An import could fail after a change of user or an upgrade, and a signal or a fork could interrupt it."""
+    program = f"""
         import sys, kvclient
+        client = kvclient.{client}("unix:///nonexistent")
+        loaded = set(sys.modules)
         sys.meta_path.clear()
-        sys.addaudithook(lambda event, _: event == "open" and sys.exit("a file was opened"))
         for name in kvclient.types.__all__:
             getattr(kvclient, name)
-    """)
-
-
-@pytest.mark.parametrize("interruption", ["signal", "finalizer", "thread", "fork", "exception"])
-def test_first_use_can_interrupt_another_first_use(interruption):
-    program = """
-        import os, signal, sys, threading, weakref, kvclient
-        client = kvclient.Client("unix:///nonexistent")
-        locks = []
-
-        def use(*_):
-            locks.append(client.lock("name"))
-
-        def interrupt(frame, event, _):
-            if (frame.f_globals.get("__name__"), event) != ("kvclient.recipes.locks", "call"):
-                return
-            sys.setprofile(None)
-            match sys.argv[1]:
-                case "signal":
-                    signal.signal(signal.SIGUSR1, use)
-                    signal.raise_signal(signal.SIGUSR1)
-                case "finalizer":
-                    weakref.finalize(set(), use)
-                case "thread":
-                    (thread := threading.Thread(target=use)).start()
-                    thread.join()
-                case "fork":
-                    if os.fork() == 0:
-                        use()
-                        os._exit(0)
-                    assert os.wait()[1] == 0
-                    use()
-                case "exception":
-                    raise KeyboardInterrupt
-
-        sys.setprofile(interrupt)
-        try:
-            use()
-        except KeyboardInterrupt:
-            use()
-            use()
-        from kvclient.recipes.locks import AsyncLock
-        assert [(type(lock), type(lock._inner)) for lock in locks] == [(kvclient.Lock, AsyncLock)] * 2
+        print(*loaded)
     """
-    run(program, interruption)
+    modules = {module.name for module in pkgutil.walk_packages(kvclient.__path__, "kvclient.")}
+    only_for_commands = {"tools", "recipes.lock_list", "shared.inheritance", "model.upgrades"}
+    assert modules - set(run(program).split()) == {f"kvclient.{name}" for name in only_for_commands}
 
 
 def test_names_can_be_listed_and_annotations_resolved():

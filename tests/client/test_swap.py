@@ -1,8 +1,8 @@
 """What `compare_and_swap` and `kv-client cas` do to a TTL, against kvstore and etcd."""
 
 import pytest
+from kvcli.common import ExitCode
 from kvclient import JSON
-from kvclient.cli.common import ExitCode
 
 from tests.client.cli.runner import CliRunner
 

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 
 import pytest
 from click.testing import CliRunner
+from kvcli.program import main as kv_client
 from kvclient import AsyncClient, Client
-from kvclient.cli.program import main as kv_client
 
 from kvstore.cli import admin, server
 from tests.client.cli.runner import TIMEOUTS

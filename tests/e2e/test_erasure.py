@@ -37,7 +37,7 @@ def write_and_delete_secrets(client: Client) -> int:
 
 
 def compaction(endpoint: str, *arguments: object) -> CompletedProcess[str]:
-    return fork_server.run([sys.executable, "-m", "kvclient.cli", "--endpoints", endpoint, "compaction", *arguments])
+    return fork_server.run([sys.executable, "-m", "kvcli", "--endpoints", endpoint, "compaction", *arguments])
 
 
 def test_no_file_of_any_node_has_the_value(cluster: LocalCluster) -> None:

@@ -15,10 +15,10 @@ from pathlib import Path
 
 import grpc
 import pytest
+from kvcli.common import ExitCode
 from kvclient import AsyncClient, Client, ClusterChanged, Compacted, UnknownOutcome
 from kvclient._connection.session.driver import STREAM_METHOD
 from kvclient.api import keep_alive
-from kvclient.cli.common import ExitCode
 from kvclient.errors import ClusterChangedLeaseLost
 from kvproto.session_pb2 import ClientBatch, Open
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
-from kvclient.cli.parsing.credentials import CredentialOptions
+from kvcli.parsing.credentials import CredentialOptions
 
 import kvstore
 from kvstore.admin.object_store import Location, StorageRefused

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from itertools import count
 
 import pytest
+from kvcli.formats import read_layer
 from kvclient import AsyncClient
-from kvclient.cli.formats import read_layer
 
 from examples.service import TTL_S, Service, Settings
 from kvstore.admin.restore import restore

@@ -13,8 +13,8 @@ from threading import Event
 import grpc
 import pytest
 from click.testing import CliRunner
+from kvcli.program import main as kv_client
 from kvclient import Client
-from kvclient.cli.program import main as kv_client
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
 import kvstore

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
+from kvcli.program import main as kv_client
 from kvclient import Client, QuotaExceeded
-from kvclient.cli.program import main as kv_client
 
 from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.e2e.clusters import kv_admin
@@ -152,7 +152,7 @@ def test_up_back_up_again_and_finalized_under_writes(nodes, old, tmp_path, capfd
         for node in members:
             with Client(node.client_address, timeout=WAIT_S) as direct, pytest.raises(QuotaExceeded):
                 direct.put("team/more", "x" * 5000)
-        assert "team/" in refusal_of(old, capfd, "kvclient.cli", "--endpoints", endpoints, "put", "team/a", "x" * 5000)
+        assert "team/" in refusal_of(old, capfd, "kvcli", "--endpoints", endpoints, "put", "team/a", "x" * 5000)
 
         assert TOO_NEW in refuse_previous_release(members[1])
         assert TOO_OLD in spare.join(node_id=4, via=members[1], **old).wait_exit(status=2)

@@ -86,7 +86,7 @@ def test_fixture_that_is_named_first(monkeypatch, application, kv_client):
     assert not settings().items() & EXPORTED.items()
     application.put("key", "test")
     assert kv_client.get("key").value == b"test"
-    subprocess.run([sys.executable, "-m", "kvclient.cli", "del", "key"], check=True)
+    subprocess.run([sys.executable, "-m", "kvcli", "del", "key"], check=True)
     assert kv_client.get("key") is None
     monkeypatch.setenv("KV_TIMEOUT", "58")
 

@@ -2,8 +2,8 @@
 
 import pytest
 from click.testing import CliRunner
+from kvcli.program import main as kv_client
 from kvclient import Client
-from kvclient.cli.program import main as kv_client
 
 from tests.virtual.threaded import InProcessCluster
 from tests.waiting import WAIT_S

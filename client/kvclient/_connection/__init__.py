@@ -7,5 +7,5 @@ A request passes through these modules:
 - `manager` chooses how to send the request: in a batch on the session stream (`session`), or as an RPC of its own
   (`unary`).
 - `pool` connects to a server and logs in, and `grpc` implements the wire protocol.
-- After a failure, `retry` classifies the error, `failover` picks the next endpoint, and `backoff` computes the pause.
+- After a failure, `retry` classifies the error, and `failover` picks the next endpoint and the pause.
 """

@@ -31,7 +31,7 @@ _CHECK_TIMEOUT_S: Final = 30.0
 _NOT_ASKED: Final = 0  # in place of a cluster id: the connection was opened before the client knew its cluster
 _NOT_TOLD: Final = -1  # in place of a cluster id: the server does not report its status to this client
 
-_OnFailure = Callable[[Stream, Failure], Failure]
+_OnFailure = Callable[[Stream[Connection], Failure], Failure]
 
 
 @dataclass(frozen=True)

@@ -12,8 +12,7 @@ from typing import NamedTuple, TypeVar
 
 from kvclient._connection.failover import Failover
 from kvclient._connection.identity import ClusterIdentity
-from kvclient._connection.retry import validate_timeout
-from kvclient.model.arguments import Duration, to_seconds
+from kvclient.model.arguments import DEFAULT_TIMEOUT_S, Duration, to_seconds, validate_timeout
 from kvclient.model.results import Member
 from kvclient.shared import isolation
 from kvclient.shared.credentials import Credentials
@@ -30,7 +29,6 @@ from kvclient.shared.endpoints import (
 
 T = TypeVar("T")
 
-DEFAULT_TIMEOUT_S = 5.0
 
 # How long a call waits for a connection before it tries the next endpoint.
 CONNECT_TIMEOUT_MAX_S = 0.5
@@ -268,8 +266,3 @@ class ClientContext:
         failover = Failover(self._failover_order, rng=self.rng)
         failover.move_to(self.preferred_endpoint)
         return failover
-
-
-def remaining_s(deadline: float, now: float) -> float:
-    """Return the time until `deadline`, but at least 1 ms so that it is a valid timeout."""
-    return max(0.001, deadline - now)

@@ -12,11 +12,6 @@ from collections.abc import Sequence
 from random import Random
 from typing import Final
 
-from kvclient._connection.backoff import (
-    BACKOFF_INITIAL_S,
-    CALLER_PATIENCE_S,
-    backoff_delay_s,
-)
 from kvclient._connection.retry import (
     CONNECTION_FAILURES,
     Cause,
@@ -28,6 +23,11 @@ from kvclient._connection.retry import (
     to_error,
 )
 from kvclient.errors import ClusterChangedUnknownOutcome, UnknownOutcome
+from kvclient.shared.backoff import (
+    BACKOFF_INITIAL_S,
+    CALLER_PATIENCE_S,
+    backoff_delay_s,
+)
 
 # A write is not retried if less time than this is left, because the retry would probably time out in flight and raise
 # `UnknownOutcome`.

@@ -104,7 +104,7 @@ class Connection(asyncio.BufferedProtocol):
         self._h2: H2Connection
         self._frame_reader: FrameReader
 
-        self._streams: dict[int, Stream] = {}
+        self._streams: dict[int, Stream[Connection]] = {}
         self._streams_max = 0  # stays 0 until the handshake is done
         self.is_draining = False  # see `drain`
         self.stays_open = False  # whether to keep the connection even while it has no streams
@@ -128,7 +128,7 @@ class Connection(asyncio.BufferedProtocol):
         *,
         is_safe_to_retry: bool,
         on_message: Callable[[bytes], None] | None = None,
-    ) -> Stream:
+    ) -> Stream["Connection"]:
         """Start an RPC to the path `method`. `Stream` describes the other arguments."""
         stream_id = self._h2.get_next_available_stream_id()
         headers = [
@@ -264,7 +264,7 @@ class Connection(asyncio.BufferedProtocol):
 
     # Sending
 
-    def send(self, stream: Stream) -> None:
+    def send(self, stream: Stream["Connection"]) -> None:
         """Send as much of a stream's request as flow control and the socket allow."""
         h2 = self._h2
         unsent = stream.unsent
@@ -312,7 +312,7 @@ class Connection(asyncio.BufferedProtocol):
         """Let the server send more data on a stream, or on the connection if `stream_id` is 0."""
         self._write(frames.encode(frames.WINDOW_UPDATE, stream_id, size_bytes.to_bytes(4)))
 
-    def remove(self, stream: Stream, *, reset: bool) -> None:
+    def remove(self, stream: Stream["Connection"], *, reset: bool) -> None:
         """Forget a stream that has ended. With `reset`, send RST_STREAM if the stream is still open."""
         del self._streams[stream.id]
         if reset:

@@ -17,7 +17,7 @@ has vanished. Unless the balancer closes that node's streams, each stream moves 
 """
 
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import Any, Final
 
 from kvclient._connection.stream import Stream
 from kvclient.errors import Code
@@ -57,7 +57,7 @@ class Liveness:
     """
 
     def __init__(
-        self, streams: Mapping[int, Stream], *, send_mark: Callable[[], None], drain: Callable[[], None]
+        self, streams: Mapping[int, Stream[Any]], *, send_mark: Callable[[], None], drain: Callable[[], None]
     ) -> None:
         self._streams = streams
         self._send_mark = send_mark
@@ -91,7 +91,7 @@ class Liveness:
         self._probe_timeout_at_s = None
         self._bytes_sent_since_receive = 0
 
-    def before_sending(self, stream: Stream, size_bytes: int) -> None:
+    def before_sending(self, stream: Stream[Any], size_bytes: int) -> None:
         """Count a piece of a request that is about to be sent, and first send a mark if one is due."""
         if self._bytes_since_mark >= UPLOAD_PIECE_BYTES:
             # Insert a mark, a frame whose acknowledgement will show that the upload has progressed this far. If no

@@ -16,12 +16,9 @@ from typing import Any, Protocol, TypeVar, cast
 from kvproto.etcd.rpc_pb2 import TxnRequest, TxnResponse
 
 from kvclient._connection import calls
-from kvclient._connection.backoff import (
-    BACKGROUND_PATIENCE_S,
-)
 from kvclient._connection.calls import Call
 from kvclient._connection.contention import Contention
-from kvclient._connection.context import ClientContext, remaining_s
+from kvclient._connection.context import ClientContext
 from kvclient._connection.pool import ConnectionPool
 from kvclient._connection.retry import Failure, to_error
 from kvclient._connection.session.driver import SessionDriver, StreamUnsupported
@@ -30,7 +27,10 @@ from kvclient._connection.unary import UnaryCall
 from kvclient.errors import ClientClosed, Code, FailedPrecondition, KvError, RequestRejected
 from kvclient.model.arguments import Duration
 from kvclient.model.results import EndpointStatus
-from kvclient.shared.clock import monotonic
+from kvclient.shared.backoff import (
+    BACKGROUND_PATIENCE_S,
+)
+from kvclient.shared.clock import monotonic, remaining_s
 from kvclient.shared.process import objects_to_reset_after_fork, start_task, unpatched_by_gevent
 
 T = TypeVar("T")

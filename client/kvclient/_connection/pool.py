@@ -20,11 +20,6 @@ from kvcommon.addresses import socket_address
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.methods import PATHS
 
-from kvclient._connection.backoff import (
-    BACKGROUND_PATIENCE_S,
-    CALLER_PATIENCE_S,
-    DialBackoff,
-)
 from kvclient._connection.calls import REQUIRE_LEADER
 from kvclient._connection.cluster_check import ClusterChecks
 from kvclient._connection.context import CONNECT_TIMEOUT_MIN_S, ClientContext
@@ -43,6 +38,11 @@ from kvclient._connection.retry import (
 )
 from kvclient._connection.stream import Metadata, Stream
 from kvclient.errors import ClientClosed, Code
+from kvclient.shared.backoff import (
+    BACKGROUND_PATIENCE_S,
+    CALLER_PATIENCE_S,
+    DialBackoff,
+)
 from kvclient.shared.clock import monotonic
 from kvclient.shared.endpoints import DEFAULT_ENDPOINT, UNIX_SCHEME, is_host_name
 from kvclient.shared.outage import Outage
@@ -347,7 +347,7 @@ class ConnectionPool:
         checks_cluster: bool = False,
         patience_s: float | None = None,
         on_message: Callable[[bytes], None] | None = None,
-    ) -> Stream | Failure:
+    ) -> Stream[Connection] | Failure:
         """Start an RPC on `endpoint`, connecting and logging in first if necessary.
 
         Args:
@@ -428,7 +428,7 @@ class ConnectionPool:
             channel.on_unavailable(connection, failure)
         return failure
 
-    def on_failure(self, stream: Stream, failure: Failure) -> Failure:
+    def on_failure(self, stream: Stream[Connection], failure: Failure) -> Failure:
         """Note that an RPC has failed. Return `failure`, made retryable if a login or a cluster check may help."""
         if failure.new_cluster_id:
             return self.checks.check_new_cluster_id(stream.connection, failure)
@@ -526,7 +526,7 @@ class ConnectionPool:
         self._login = start_task(self._log_in(stream, connection.endpoint))
         return self._login
 
-    async def _log_in(self, stream: Stream, endpoint: str) -> Failure | None:
+    async def _log_in(self, stream: Stream[Connection], endpoint: str) -> Failure | None:
         """Log in and store the token.
 
         Returns:

@@ -15,9 +15,6 @@ from kvproto.status import Reason
 
 from kvclient import errors
 from kvclient.errors import Code, KvError
-from kvclient.model.arguments import Duration, to_seconds
-
-TIMEOUT_MAX_S = 365 * 86_400.0  # gRPC deadlines are integers; an infinite one would overflow
 
 CLOSED_DURING_CALL = "the client was closed during the call"
 
@@ -236,11 +233,3 @@ def is_rejection(failure: Failure) -> bool:
     if failure.code is Code.UNAVAILABLE:
         return failure.message.startswith(NO_QUORUM_AFTER_CHANGE)
     return failure.code in _REJECTIONS_BY_CODE
-
-
-def validate_timeout(timeout: Duration) -> float:
-    """Return `timeout` in seconds, raising ValueError if it is out of range."""
-    timeout_s = to_seconds(timeout)
-    if not 0 < timeout_s <= TIMEOUT_MAX_S:
-        raise ValueError(f"timeout must be greater than 0 and at most {TIMEOUT_MAX_S:.0f} seconds, got {timeout_s!r}")
-    return timeout_s

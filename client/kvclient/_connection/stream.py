@@ -5,7 +5,7 @@ import io
 import math
 from collections import deque
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, Final, Self, TypeAlias
+from typing import Any, Final, Generic, Protocol, Self, TypeAlias, TypeVar
 from urllib.parse import unquote
 
 from kvproto.error_details import ErrorDetails
@@ -13,9 +13,6 @@ from kvproto.error_details import ErrorDetails
 from kvclient._connection.frames import FRAME_BYTES_MAX
 from kvclient._connection.retry import Cause, Failure, to_error_code
 from kvclient.errors import Code
-
-if TYPE_CHECKING:
-    from kvclient._connection.grpc import Connection
 
 Metadata: TypeAlias = Sequence[tuple[str, str]]
 
@@ -32,7 +29,22 @@ _HTTP_STATUSES: Final = {
 }
 
 
-class Stream:
+class _Carrier(Protocol):
+    """What a stream needs from its connection."""
+
+    endpoint: str
+    loop: asyncio.AbstractEventLoop
+    is_draining: bool
+
+    def send(self, stream: "Stream[Any]") -> None: ...
+    def send_window_update(self, stream_id: int, size_bytes: int, /) -> None: ...
+    def remove(self, stream: "Stream[Any]", *, reset: bool) -> None: ...
+
+
+C = TypeVar("C", bound=_Carrier)
+
+
+class Stream(Generic[C]):
     """One RPC, created by `Connection.open`. Leaving the `with` block cancels it.
 
     Attributes:
@@ -51,7 +63,7 @@ class Stream:
 
     def __init__(
         self,
-        connection: "Connection",
+        connection: C,
         stream_id: int,
         metadata: Metadata,
         *,

@@ -14,14 +14,14 @@ from typing import Generic, NamedTuple, TypeVar
 from kvproto.etcd.rpc_pb2 import LeaseRevokeResponse, ResponseHeader
 
 from kvclient._connection.calls import REQUIRE_LEADER, Call
-from kvclient._connection.context import remaining_s
 from kvclient._connection.failover import Request
+from kvclient._connection.grpc import Connection
 from kvclient._connection.liveness import LIVENESS_TICK_S
 from kvclient._connection.pool import ConnectionPool, timeout_header, wait_in_ticks
 from kvclient._connection.retry import Failure, is_stale_token
 from kvclient._connection.stream import Metadata, Stream
 from kvclient.errors import Code
-from kvclient.shared.clock import monotonic
+from kvclient.shared.clock import monotonic, remaining_s
 
 T = TypeVar("T")
 
@@ -31,7 +31,7 @@ class Answer(NamedTuple, Generic[T]):
 
     result: T
     header: ResponseHeader
-    stream: Stream
+    stream: Stream[Connection]
 
 
 class UnaryCall(Generic[T]):
@@ -71,7 +71,7 @@ class UnaryCall(Generic[T]):
             self._request = Request.WRITE
         self._failover = self._context.new_failover()
         self._hedged_attempts: set[asyncio.Task[Answer[T] | Failure]] = set()
-        self._streams: set[Stream] = set()  # the streams of the attempts that have not failed
+        self._streams: set[Stream[Connection]] = set()  # the streams of the attempts that have not failed
 
     async def run(self) -> Answer[T]:
         """Try the endpoints in turn until one answers. Raise `KvError` if a retry is unsafe or time runs out."""
@@ -199,7 +199,7 @@ class UnaryCall(Generic[T]):
         self._checks_cluster = True  # even a call that needs no leader must now find out which cluster has answered
         return replace(refusal, maybe_processed=not self._call.is_read)
 
-    async def _open(self, endpoint: str, *, can_fail_over: bool) -> Stream | Failure:
+    async def _open(self, endpoint: str, *, can_fail_over: bool) -> Stream[Connection] | Failure:
         return await self._pool.open(
             endpoint,
             self._call.method,
@@ -221,7 +221,7 @@ class UnaryCall(Generic[T]):
             metadata.append(("kvstore-cluster-id", f"{self._cluster_id:x}"))
         return metadata
 
-    async def _exchange(self, stream: Stream) -> bytes | Failure:
+    async def _exchange(self, stream: Stream[Connection]) -> bytes | Failure:
         return await stream.call(self._call.request.SerializeToString(), self._left_s())
 
 

@@ -15,8 +15,8 @@ from google.protobuf.message import DecodeError
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.methods import PATHS
 
-from kvclient._connection.backoff import BACKGROUND_PATIENCE_S
 from kvclient._connection.calls import REQUIRE_LEADER, get_many
+from kvclient._connection.grpc import Connection
 from kvclient._connection.liveness import LIVENESS_TICK_S
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.pool import wait_in_ticks
@@ -25,6 +25,7 @@ from kvclient._connection.stream import Stream
 from kvclient.errors import KvError
 from kvclient.model.results import RangeResult
 from kvclient.model.transaction import TXN_OPERATIONS_MAX
+from kvclient.shared.backoff import BACKGROUND_PATIENCE_S
 from kvclient.shared.clock import monotonic
 
 _LEASES_MIN: Final = 100  # fewer leases cost little, and do not share requests
@@ -108,7 +109,7 @@ class _SharedStream:
 
     def __init__(self, connections: ConnectionManager) -> None:
         self._connections = connections
-        self._stream: Stream | None = None
+        self._stream: Stream[Connection] | None = None
         self._is_closed = False
         self._unanswered: dict[int, asyncio.Future[rpc.LeaseKeepAliveResponse | None]] = {}  # by lease id
         self._task = connections.spawn(self._run())
@@ -159,7 +160,7 @@ class _SharedStream:
                     await self._read_responses(stream)
         self.close()
 
-    async def _read_responses(self, stream: Stream) -> None:
+    async def _read_responses(self, stream: Stream[Connection]) -> None:
         pool = self._connections.pool()
         stream.awaits_data = False  # `exchange` notices a silent server, and an idle stream needs no probes
         while isinstance(payload := await stream.read(), bytes):
@@ -172,5 +173,5 @@ class _SharedStream:
             pool.on_failure(stream, payload)
 
 
-def _send_renewal(stream: Stream, lease_id: int) -> None:
+def _send_renewal(stream: Stream[Connection], lease_id: int) -> None:
     stream.send(rpc.LeaseKeepAliveRequest(ID=lease_id).SerializeToString())

@@ -3,8 +3,9 @@
 from collections.abc import AsyncGenerator, AsyncIterator
 
 from kvclient._connection.manager import Dispatcher
-from kvclient.api.history import Change, History
+from kvclient.api.history import History
 from kvclient.model.arguments import Moment
+from kvclient.model.changes import Change
 from kvclient.model.results import V
 
 __all__ = ["AsyncChanges"]

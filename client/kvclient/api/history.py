@@ -14,32 +14,22 @@ compaction have left no trace.
 """
 
 import logging
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime, timedelta, timezone
+from datetime import datetime, timedelta
 from functools import partial
 from itertools import groupby
 from typing import Final, Generic, NamedTuple
 
-from kvcommon.durations import SECONDS_PER_UNIT, parse_seconds
+from kvcommon.durations import SECONDS_PER_UNIT
 from kvproto.history_pb2 import RevisionAtRequest, RevisionAtResponse, StampListRequest, StampListResponse
 from kvproto.methods import PATHS
 
 from kvclient._connection import calls
 from kvclient._connection.manager import ConnectionManager
-from kvclient.api.plan import (
-    Difference,
-    KeyReader,
-    Pairs,
-    Plan,
-    Planner,
-    decode_difference,
-    differs,
-    is_leased,
-    pair_up,
-)
-from kvclient.api.readable import parts_within, reported_ranges
+from kvclient.api.plan import KeyReader, Pairs, Planner, pair_up
+from kvclient.api.reads import reported_ranges
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import (
     Code,
@@ -54,12 +44,28 @@ from kvclient.errors import (
     WiderChange,
 )
 from kvclient.model.arguments import Duration, Moment
-from kvclient.model.keys import NO_END, KeyRange, Text, key_or_prefix, prefix_range, single_key, to_bytes, to_printable
+from kvclient.model.changes import Change, Diff, Difference, Plan, decode_difference, differs, is_leased
+from kvclient.model.keys import (
+    NO_END,
+    KeyRange,
+    Text,
+    key_or_prefix,
+    parts_within,
+    prefix_range,
+    single_key,
+    to_bytes,
+    to_printable,
+)
+from kvclient.model.moments import (
+    EPOCH,
+    MILLISECOND,
+    format_time,
+    parse_if_text,
+    to_utc,
+)
 from kvclient.model.results import Event, KeyValue, V
 from kvclient.model.values import BYTES, Codec, decode_entry
 from kvclient.shared.clock import monotonic
-
-__all__ = ["Change", "Diff", "format_time", "parse_moment"]
 
 logger = logging.getLogger(__name__)
 
@@ -69,72 +75,6 @@ _NOTICE_INTERVAL_S: Final = 3.0  # the time between log lines that report on a l
 _STAMPS_PER_REQUEST: Final = 1000
 # The limit on the total size of the keys in one request for stamps (the times and authors of changes).
 _STAMP_KEY_BYTES: Final = 256 << 10
-_EPOCH: Final = datetime.fromtimestamp(0, UTC)
-_MILLISECOND: Final = timedelta(milliseconds=1)
-
-
-def parse_moment(text: str) -> int | datetime | timedelta:
-    """Parse a revision, an ISO 8601 time or a duration such as `1h30m`. A time without a zone is local time.
-
-    Raises:
-        ValueError: If `text` is none of these, or is a local time that daylight saving repeats or skips.
-    """
-    moment: int | datetime | timedelta | None = None
-    with suppress(ValueError, OverflowError):
-        if not text.isdecimal():
-            moment = _parse_duration_or_time(text)
-        elif int(text) in range(1, 2**63):
-            moment = int(text)
-    if moment is None:
-        raise ValueError(f"{text!r} is not a revision, an ISO 8601 time or a duration such as 15m")
-    if isinstance(moment, datetime):
-        _refuse_clock_change(moment)
-        return moment.astimezone(UTC)
-    return moment
-
-
-def _parse_duration_or_time(text: str) -> timedelta | datetime:
-    if (seconds := parse_seconds(text)) is not None:
-        return timedelta(seconds=seconds)
-    time = datetime.fromisoformat(text)
-    time.astimezone(UTC)  # raises if the time is too early or too late to be converted
-    return time
-
-
-def _occurrences(time: datetime) -> tuple[datetime, datetime]:
-    """Convert a time to UTC, with the offsets from before and after a change of the clocks such as daylight saving.
-
-    The results differ only for a local time that the change repeats or skips.
-    """
-    before, after = (time if time.tzinfo else time.replace(fold=fold) for fold in (0, 1))
-    return before.astimezone(UTC), after.astimezone(UTC)
-
-
-def _refuse_clock_change(time: datetime) -> None:
-    """Raise `ValueError` if `time` has no zone, and occurs twice or not at all in local time."""
-    before, after = _occurrences(time)
-    if before != after:
-        choices = (time.replace(tzinfo=timezone(time - utc.replace(tzinfo=None))) for utc in (before, after))
-        raise ValueError(
-            f"the local time {time.isoformat()} is repeated or skipped by a change of the clocks, such as daylight "
-            f"saving; add the offset from UTC, as in {' or '.join(choice.isoformat() for choice in choices)}"
-        )
-
-
-def _to_utc(time: datetime) -> datetime:
-    """Convert a time to UTC. Without a zone it is local time, and its `fold` says which occurrence is meant."""
-    before, after = _occurrences(time)
-    is_skipped = before != after and before.astimezone().replace(tzinfo=None) != time
-    # Arithmetic resets `fold` to 0. During the second pass through a repeated hour, `datetime.now() - timedelta(...)`
-    # therefore names the first occurrence, although the caller means the second, which has only just passed.
-    may_have_lost_fold = after <= datetime.now(UTC) and datetime.now(UTC) - after < after - before
-    if not time.fold and (is_skipped or may_have_lost_fold):
-        _refuse_clock_change(time)
-    return time.astimezone(UTC)
-
-
-def _parse_if_text(moment: Moment) -> int | datetime | timedelta:
-    return parse_moment(moment) if isinstance(moment, str) else moment
 
 
 async def to_revision(connections: ConnectionManager, moment: Moment, timeout: Duration | None) -> int:
@@ -142,45 +82,11 @@ async def to_revision(connections: ConnectionManager, moment: Moment, timeout: D
 
     An integer, including 0, is returned as it is, without checking that the revision is available.
     """
-    moment = _parse_if_text(moment)
+    moment = parse_if_text(moment)
     if isinstance(moment, int):
         return moment
     history = History(connections, b"", prefix=True, namespace=b"", values=BYTES, timeout=timeout)
     return await history.revision_at(moment)
-
-
-def format_time(time: datetime | int) -> str:
-    """Format a time, or a Unix time in milliseconds, as ISO 8601 in UTC."""
-    time = time.astimezone(UTC) if isinstance(time, datetime) else _EPOCH + time * _MILLISECOND
-    return time.isoformat(timespec="milliseconds").replace("+00:00", "Z")
-
-
-@dataclass(frozen=True, slots=True)
-class Change(Event[V]):
-    """An event from a key's history.
-
-    Attributes:
-        time: When the leader proposed the change, in UTC. None if the time is unknown, which it always is on etcd.
-        author: The user who made the change (empty without authentication), or a cause such as `(lease expiry)`.
-    """
-
-    time: datetime | None = None
-    author: str = ""
-
-
-@dataclass(frozen=True, slots=True)
-class Diff(Generic[V]):
-    """The `differences`, in key order, between the revisions `since` and `until`. Iterating yields the differences."""
-
-    since: int
-    until: int
-    differences: tuple[Difference[V], ...]
-
-    def __iter__(self) -> Iterator[Difference[V]]:
-        return iter(self.differences)
-
-    def __len__(self) -> int:
-        return len(self.differences)
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,7 +147,7 @@ class History(Generic[V]):
 
         changes: list[Change[V]] = []
         for event, (time_ms, author) in zip(events, stamps, strict=True):
-            time = _EPOCH + time_ms * _MILLISECOND if time_ms else None
+            time = EPOCH + time_ms * MILLISECOND if time_ms else None
             kv = None if event.kv is None else decode_entry(self._values, event.kv)
             changes.append(Change(event.key, event.revision, kv, time=time, author=author))
         return changes
@@ -271,21 +177,23 @@ class History(Generic[V]):
 
     async def revision_at(self, moment: Moment) -> int:
         """Return the revision for `moment`, or raise if that revision is not available. See `Client.revision_at`."""
-        moment = _parse_if_text(moment)
+        moment = parse_if_text(moment)
         if isinstance(moment, int) and not isinstance(moment, bool):
             await self._check_available(moment)
             return moment
         reply = await self._look_up_time(moment)
         if reply.revision:
             return reply.revision
-        raise _unavailable(_describe(moment), reply, is_future=reply.time_ms > reply.now_ms, endpoint=self._endpoint)
+        raise _unavailable(
+            _describe(moment), reply, is_future=reply.time_ms > reply.now_ms, endpoint=self._reader.endpoint
+        )
 
     async def _look_up_time(self, moment: object) -> RevisionAtResponse:
         """Ask the server which revision was current at a time. The response has revision 0 if none is available."""
         if isinstance(moment, datetime):
-            request = RevisionAtRequest(time_ms=(_to_utc(moment) - _EPOCH) // _MILLISECOND)
+            request = RevisionAtRequest(time_ms=(to_utc(moment) - EPOCH) // MILLISECOND)
         elif isinstance(moment, timedelta):
-            request = RevisionAtRequest(time_ms=-(moment // _MILLISECOND), is_relative=True)
+            request = RevisionAtRequest(time_ms=-(moment // MILLISECOND), is_relative=True)
         else:
             raise TypeError(f"a moment is a revision, a datetime, a timedelta or text, not {moment!r}")
         try:
@@ -307,7 +215,7 @@ class History(Generic[V]):
         The first list has the puts that are known to have been made at or before `moment`. The second has the rest.
         """
         puts = await self._kept_puts(compact_revision)
-        moment = _parse_if_text(moment)
+        moment = parse_if_text(moment)
         if isinstance(moment, int):
             revision = moment
         else:
@@ -425,7 +333,7 @@ class History(Generic[V]):
         """
         if not may_be_silent:
             message = f"timed out reading the history after revision {revision}; check the node, or raise the timeout"
-            raise DeadlineExceeded(code=Code.DEADLINE_EXCEEDED, message=message, endpoint=self._endpoint)
+            raise DeadlineExceeded(code=Code.DEADLINE_EXCEEDED, message=message, endpoint=self._reader.endpoint)
         current = await self._current_revision()
         await self._replay(current, current)
 
@@ -452,7 +360,7 @@ class History(Generic[V]):
             to = await self._before_last_change(base)
             if to < base:
                 await self._require_whole_change(to + 1)
-        moment = _parse_if_text(to)
+        moment = parse_if_text(to)
         target = await self._state_at(moment)
         # Revision 1 is the empty store. If the user gave a time that falls before the first write, that is more likely
         # a typo than a wish to delete everything.
@@ -461,7 +369,7 @@ class History(Generic[V]):
                 f"{_describe(moment)} is before the cluster's first write, so a rollback would delete "
                 f"{self._name}; choose a later time, or roll back to revision 1 if you want that"
             )
-            raise OutOfRange(code=Code.OUT_OF_RANGE, message=message, endpoint=self._endpoint)
+            raise OutOfRange(code=Code.OUT_OF_RANGE, message=message, endpoint=self._reader.endpoint)
 
         planner = Planner(self._reader, partial(self._compare, target=target), self._keys)
         plan = await planner.run(base, dry_run=dry_run, atomic=atomic)
@@ -512,7 +420,7 @@ class History(Generic[V]):
                 f"there is no change of {self._name} in revision {numbers}, so nothing was undone; "
                 "look up the key and the revision in the history"
             )
-            raise NotFound(code=Code.NOT_FOUND, message=message, endpoint=self._endpoint)
+            raise NotFound(code=Code.NOT_FOUND, message=message, endpoint=self._reader.endpoint)
         return sorted(filter(differs, effects.values()), key=lambda effect: effect.key)
 
     async def _replay_only(self, revisions: set[int]) -> AsyncIterator[tuple[int, list[Event[bytes]]]]:
@@ -543,7 +451,7 @@ class History(Generic[V]):
                 f"'{to_printable(effect.key)}' {change}, so nothing was undone; "
                 "undo the later change first, or roll back to a revision before both"
             )
-            raise PlanConflict(code=Code.ABORTED, message=message, endpoint=self._endpoint)
+            raise PlanConflict(code=Code.ABORTED, message=message, endpoint=self._reader.endpoint)
 
     async def _base_revision(self, unchanged_since: Moment | None) -> int:
         """Return the revision at which a rollback is planned: `unchanged_since`, or else the current revision."""
@@ -580,7 +488,9 @@ class History(Generic[V]):
         if oldest == 1:
             return base
         message = f"no change of {self._name} can be undone: the history up to revision {oldest} has been compacted"
-        raise Compacted(code=Code.OUT_OF_RANGE, message=message, endpoint=self._endpoint, compact_revision=oldest)
+        raise Compacted(
+            code=Code.OUT_OF_RANGE, message=message, endpoint=self._reader.endpoint, compact_revision=oldest
+        )
 
     async def _require_whole_change(self, revision: int) -> None:
         """Raise `WiderChange` if a rollback would undo only a part of `revision`.
@@ -601,7 +511,7 @@ class History(Generic[V]):
                 ", so nothing was undone"
             )
             error = WiderChange(
-                code=Code.ABORTED, message=message, endpoint=self._endpoint, revision=revision, other_keys=keys
+                code=Code.ABORTED, message=message, endpoint=self._reader.endpoint, revision=revision, other_keys=keys
             )
             error.add_note(
                 f"Roll back a prefix of all these keys, or pass changes=[{revision}] to undo only this part."
@@ -655,7 +565,7 @@ class History(Generic[V]):
             Compacted: If the history has been compacted, and what remains does not prove what the keys held at
                 `moment`.
         """
-        moment = _parse_if_text(moment)
+        moment = parse_if_text(moment)
         try:
             revision = await self.revision_at(moment)
         except Compacted as error:
@@ -719,11 +629,6 @@ class History(Generic[V]):
     async def _current_revision(self) -> int:
         return await self._reader.probe(self._keys.key)
 
-    @property
-    def _endpoint(self) -> str:
-        """The endpoint to report in errors that the client raises itself."""
-        return self._connections.context.endpoints[0]
-
 
 def _is_restored(item: Difference[bytes]) -> bool:
     """Return whether a rollback writes this key.
@@ -735,7 +640,7 @@ def _is_restored(item: Difference[bytes]) -> bool:
 
 def _describe(moment: Moment) -> str:
     """Describe a revision, a time or a duration for an error message, in the notation of `parse_moment`."""
-    time = _parse_if_text(moment)
+    time = parse_if_text(moment)
     if isinstance(time, int):
         return f"revision {time}"
     if isinstance(time, datetime):

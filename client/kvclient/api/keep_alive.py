@@ -26,15 +26,10 @@ from contextlib import closing, suppress
 from typing import Any, Final, TypeVar
 from weakref import WeakSet
 
-from kvclient._connection.backoff import (
-    BACKGROUND_PATIENCE_S,
-    BACKOFF_INITIAL_S,
-    CALLER_PATIENCE_S,
-)
 from kvclient._connection.calls import Call, new_lease_id, range_, revoke_call, time_to_live_call
-from kvclient._connection.context import RevisionRead, remaining_s
+from kvclient._connection.context import RevisionRead
 from kvclient._connection.manager import INTERRUPTED_WAIT_S, ConnectionManager
-from kvclient._connection.retry import TIMEOUT_MAX_S, Failure, more_informative_failure
+from kvclient._connection.retry import Failure, more_informative_failure
 from kvclient.api._many_leases import SharedRequests
 from kvclient.api.cancel_scope import CancelScope
 from kvclient.api.renewal import Renewer, renew_once
@@ -51,9 +46,15 @@ from kvclient.errors import (
     Unavailable,
     UnknownOutcome,
 )
+from kvclient.model.arguments import TIMEOUT_MAX_S
 from kvclient.model.keys import single_key, to_printable
 from kvclient.shared.background_log import background_log
-from kvclient.shared.clock import since_boot
+from kvclient.shared.backoff import (
+    BACKGROUND_PATIENCE_S,
+    BACKOFF_INITIAL_S,
+    CALLER_PATIENCE_S,
+)
+from kvclient.shared.clock import remaining_s, since_boot
 
 logger = logging.getLogger(__name__)
 

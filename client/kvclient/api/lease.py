@@ -16,9 +16,6 @@ from typing import Literal, NoReturn, Self
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.methods import PATHS
 
-from kvclient._connection.backoff import (
-    BACKOFF_INITIAL_S,
-)
 from kvclient._connection.calls import Call
 from kvclient._connection.manager import ConnectionManager
 from kvclient.api.cancel_scope import CancelScope
@@ -32,6 +29,9 @@ from kvclient.errors import (
 )
 from kvclient.model.arguments import Duration, to_lease_ttl_s, to_wait_s
 from kvclient.model.misuse import require_in_effect
+from kvclient.shared.backoff import (
+    BACKOFF_INITIAL_S,
+)
 
 
 def list_call() -> Call[tuple[int, ...]]:

@@ -33,17 +33,16 @@ from kvproto.history_pb2 import UsageRequest, UsageResponse
 from kvproto.log_pb2 import LogReadRequest, LogReadResponse
 from kvproto.methods import PATHS
 
-from kvclient import _deferred
 from kvclient._connection.calls import REQUIRE_LEADER, Call, members, range_, status
-from kvclient._connection.context import remaining_s
 from kvclient._connection.failover import Request
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.retry import Failure, leaves_write_in_doubt, to_error
+from kvclient.api.history import to_revision
 from kvclient.errors import Code, Compacted, FutureRevision, NoLeader, UnknownOutcome, Unsupported
 from kvclient.model.arguments import Duration, Moment
 from kvclient.model.keys import Text, single_key, to_bytes
 from kvclient.model.reports import Alarm, CallerUsage, EndpointCallers, EndpointHash, PrefixUsage
-from kvclient.shared.clock import monotonic
+from kvclient.shared.clock import monotonic, remaining_s
 from kvclient.shared.process import run_in_thread
 
 logger = logging.getLogger(__name__)
@@ -231,7 +230,7 @@ class AsyncMaintenance:
             Unsupported: With `erase`, if the server is etcd or an older release.
         """
         deadline = monotonic() + self._connections.context.timeout_or_default(timeout)
-        revision = await _deferred.history.to_revision(self._connections, revision, timeout)
+        revision = await to_revision(self._connections, revision, timeout)
         if erase:
             await self._erase(revision, timeout)
             return
@@ -279,7 +278,7 @@ class AsyncMaintenance:
         """
         timeout_s = self._connections.context.timeout_or_default(timeout)
         deadline = monotonic() + timeout_s
-        last_revision = await _deferred.history.to_revision(self._connections, revision, timeout_s)
+        last_revision = await to_revision(self._connections, revision, timeout_s)
         if not last_revision:
             last_revision = await self._current_revision(timeout_s)
 

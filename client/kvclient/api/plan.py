@@ -1,4 +1,4 @@
-"""Changes many keys at once, for `Client.rollback`, `Client.put_many`, and `kv-client cp` and `mv`.
+"""Changes many keys at once, for `Client.rollback`, `Client.put_many`, `Client.copy` and `Client.move`.
 
 `Planner` reads the stored keys, and compares them with the wanted values. The differences are the plan, which it then
 commits in a transaction. Its callers differ only in where the wanted values come from. Everything here is built
@@ -10,9 +10,9 @@ on etcd's reads and transactions.
   `atomic=False`, a plan that is too large for one transaction is committed in several steps.
 """
 
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Any, Final, Generic, TypeAlias, TypeVar
+from typing import TypeAlias
 
 from kvproto.etcd import rpc_pb2 as rpc
 
@@ -31,81 +31,14 @@ from kvclient.errors import (
     RequestRejected,
     TooExpensive,
 )
+from kvclient.model.changes import Difference, Plan, differs, is_leased, split_into_steps
 from kvclient.model.keys import NO_END, KeyRange, prefix_range, single_key, to_printable
-from kvclient.model.results import KeyValue, RangeResult, V
+from kvclient.model.results import KeyValue, RangeResult
 from kvclient.model.transaction import TXN_OPERATIONS_MAX
-from kvclient.model.values import Codec, decode_entry
 from kvclient.shared.clock import monotonic
-
-__all__ = ["Difference", "Plan"]
-
-T = TypeVar("T")
-
-# The size limits of one step, which is one of the transactions into which a plan is split with `atomic=False`.
-_STEP_KEYS: Final = 4096
-_STEP_BYTES: Final = 1 << 20
-
-
-@dataclass(frozen=True, slots=True)
-class Difference(Generic[V]):
-    """A key that has different values in two states. `old` or `new` is None where the key does not exist."""
-
-    key: bytes
-    old: KeyValue[V] | None
-    new: KeyValue[V] | None
-
-
-@dataclass(frozen=True, slots=True)
-class Plan(Generic[V]):
-    """The changes that `rollback` or `put_many` made, or would make in a dry run.
-
-    Attributes:
-        base_revision: The revision before the writes.
-        differences: The writes, in key order: `old` is replaced by `new`.
-        leased_keys: Keys that differ from the wanted state but are not written. A rollback skips a key that has a lease
-            now, or had a lease in the state that is being restored. `put_many` does not prune a key that has a lease.
-        revisions: The revision of each transaction that was written. `rollback(changes=revisions)` undoes them.
-        to: For a rollback, the revision whose values are restored. None if the rollback was called with `changes`.
-    """
-
-    base_revision: int
-    differences: tuple[Difference[V], ...]
-    leased_keys: tuple[bytes, ...]
-    revisions: tuple[int, ...] = ()
-    to: int | None = None
-
-    @property
-    def revision(self) -> int | None:
-        """The revision of the last transaction that was written, or None if nothing was written."""
-        return max(self.revisions, default=None)
-
-
-def decode_difference(codec: Codec[V], item: Difference[bytes]) -> Difference[V]:
-    """Decode the old and the new value of a key."""
-    old = None if item.old is None else decode_entry(codec, item.old)
-    new = None if item.new is None else decode_entry(codec, item.new)
-    return Difference(item.key, old, new)
-
-
-def decode_plan(codec: Codec[V], plan: Plan[Any]) -> Plan[V]:
-    """Decode the values in `plan`."""
-    return replace(plan, differences=tuple(decode_difference(codec, item) for item in plan.differences))
-
 
 Pairs: TypeAlias = AsyncIterator[Difference[bytes]]
 """One item for each key that exists in either of two states, in key order. Unchanged keys are included."""
-
-
-def differs(item: Difference[bytes]) -> bool:
-    """Return whether the key exists in only one of the two states, or has a different value in each."""
-    old_value = item.old.value if item.old else None
-    new_value = item.new.value if item.new else None
-    return old_value != new_value
-
-
-def is_leased(item: Difference[bytes]) -> bool:
-    """Return whether the key has a lease in either state."""
-    return any(kv and kv.lease for kv in (item.old, item.new))
 
 
 async def pair_up(olds: AsyncIterator[KeyValue], news: AsyncIterator[KeyValue]) -> Pairs:
@@ -123,24 +56,6 @@ async def pair_up(olds: AsyncIterator[KeyValue], news: AsyncIterator[KeyValue]) 
             new = await anext(news, None)
 
 
-def split_into_steps(items: Iterable[T], key_and_value: Callable[[T], tuple[bytes, bytes]]) -> Iterator[list[T]]:
-    """Group writes so that each group fits in one transaction on a server with the default limits."""
-    step: list[T] = []
-    step_bytes = 0
-    for item in items:
-        key, value = key_and_value(item)
-        item_bytes = 2 * len(key) + len(value)  # the key is sent twice: in the write and in its guard
-        is_full = len(step) == _STEP_KEYS or step_bytes + item_bytes > _STEP_BYTES
-        if step and is_full:
-            yield step
-            step = []
-            step_bytes = 0
-        step.append(item)
-        step_bytes += item_bytes
-    if step:
-        yield step
-
-
 class KeyReader:
     """Reads keys and their raw values at a revision.
 
@@ -151,6 +66,11 @@ class KeyReader:
         self.connections = connections
         self.namespace = namespace
         self.timeout_s = timeout_s
+
+    @property
+    def endpoint(self) -> str:
+        """The endpoint to report in errors that the client raises itself."""
+        return self.connections.context.endpoints[0]
 
     async def probe(self, key: bytes, revision: int = 0) -> int:
         """Check that `revision` is readable, and return the current revision. The user must have access to `key`."""
@@ -550,7 +470,7 @@ class Planner:
             f"{subject} changed after revision {plan.base_revision}, so the plan was not written; "
             "review the changes and try again"
         )
-        return PlanConflict(code=Code.ABORTED, message=message, endpoint=self._endpoint)
+        return PlanConflict(code=Code.ABORTED, message=message, endpoint=self._reader.endpoint)
 
     def _too_busy(self) -> PlanConflict:
         message = (
@@ -558,7 +478,7 @@ class Planner:
             "the plan was not written; to check only the keys that are written, pass --in-steps "
             "(in Python, atomic=False)"
         )
-        return PlanConflict(code=Code.ABORTED, message=message, endpoint=self._endpoint)
+        return PlanConflict(code=Code.ABORTED, message=message, endpoint=self._reader.endpoint)
 
     def _too_large(self, attempt: _Attempt, reason: str) -> PlanTooLarge:
         writes = attempt.writes
@@ -573,11 +493,7 @@ class Planner:
                 "each of which checks only the keys that it writes"
             )
         message = f"the change of {subject} does not fit in one transaction ({reason}); {remedy}"
-        return PlanTooLarge(code=Code.INVALID_ARGUMENT, message=message, endpoint=self._endpoint)
-
-    @property
-    def _endpoint(self) -> str:
-        return self._reader.connections.context.endpoints[0]
+        return PlanTooLarge(code=Code.INVALID_ARGUMENT, message=message, endpoint=self._reader.endpoint)
 
 
 async def put_many(

@@ -12,13 +12,14 @@ from typing import Final
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.methods import PATHS
 
-from kvclient._connection.backoff import CALLER_PATIENCE_S
 from kvclient._connection.calls import Call
+from kvclient._connection.grpc import Connection
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.pool import ConnectionPool
 from kvclient._connection.retry import Failure, more_informative_failure
 from kvclient._connection.stream import Metadata, Stream
 from kvclient._connection.unary import Answer, UnaryCall
+from kvclient.shared.backoff import CALLER_PATIENCE_S
 
 # A renewal divides its time among at least this many attempts, each on its own stream, even if the client has only one
 # endpoint.
@@ -59,7 +60,7 @@ class Renewer:
     def __init__(self, connections: ConnectionManager, lease_id: int) -> None:
         self._connections = connections
         self._call = _keep_alive_call(lease_id)
-        self._stream: Stream | None = None
+        self._stream: Stream[Connection] | None = None
         self.failure: Failure | None = None
 
     async def renew(self, timeout_s: float, *, cluster_id: int, patience_s: float) -> int:
@@ -119,7 +120,7 @@ class _Renewal(UnaryCall[int]):
         *,
         cluster_id: int,
         patience_s: float,
-        kept: Stream | None,
+        kept: Stream[Connection] | None,
         on_failure: Callable[[Failure], None],
     ) -> None:
         super().__init__(pool, call, timeout_s, cluster_id=cluster_id, patience_s=patience_s)
@@ -148,7 +149,7 @@ class _Renewal(UnaryCall[int]):
         self._patience_s = min(self._longest_pause_s, self._left_s() / len(self._context.endpoints))
         await super()._prepare_retry(failure)
 
-    async def _open(self, endpoint: str, *, can_fail_over: bool) -> Stream | Failure:
+    async def _open(self, endpoint: str, *, can_fail_over: bool) -> Stream[Connection] | Failure:
         kept = self._kept
         if kept is None or not kept.is_reusable or kept.connection.endpoint != endpoint:
             return await super()._open(endpoint, can_fail_over=can_fail_over)
@@ -159,5 +160,5 @@ class _Renewal(UnaryCall[int]):
         # The stream outlives the call, so it must not carry the call's timeout.
         return [(name, value) for name, value in super()._metadata() if name != "grpc-timeout"]
 
-    async def _exchange(self, stream: Stream) -> bytes | Failure:
+    async def _exchange(self, stream: Stream[Connection]) -> bytes | Failure:
         return await stream.exchange(self._call.request.SerializeToString(), self._left_s())

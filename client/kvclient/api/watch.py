@@ -27,12 +27,9 @@ from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.methods import PATHS
 from kvproto.status import Reason
 
-from kvclient._connection.backoff import (
-    BACKGROUND_PATIENCE_S,
-)
 from kvclient._connection.calls import REQUIRE_LEADER, parse_key_value, range_, status
-from kvclient._connection.context import remaining_s
 from kvclient._connection.failover import Request
+from kvclient._connection.grpc import Connection
 from kvclient._connection.liveness import IDLE_PROBE_AFTER_S
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.retry import (
@@ -49,6 +46,10 @@ from kvclient.model.keys import NO_END, KeyRange, single_key
 from kvclient.model.misuse import require_in_effect
 from kvclient.model.results import Event, V
 from kvclient.model.values import Codec, check_codec, decode_event
+from kvclient.shared.backoff import (
+    BACKGROUND_PATIENCE_S,
+)
+from kvclient.shared.clock import remaining_s
 
 _WATCH_METHOD: Final = PATHS["Watch/Watch"]
 _STABLE_STREAM_S: Final = 1.0  # only a stream that lasts this long resets the reconnect backoff
@@ -267,7 +268,9 @@ class _WatchTask:
         self._state_changed = asyncio.Event()  # set on creation, on each batch and on termination
         self._batch_consumed = asyncio.Event()
 
-        self._stream: tuple[Stream, str] | None = None  # the stream that has accepted the watch, and its endpoint
+        self._stream: tuple[Stream[Connection], str] | None = (
+            None  # the stream that has accepted the watch, and its endpoint
+        )
         self._server_version: str | None = None  # fetched when `request_progress` first needs it
         self._pid = os.getpid()
         self._task = connections.spawn(self._run())
@@ -450,7 +453,7 @@ class _WatchTask:
             failure = await self._read_responses(stream, endpoint)
             return pool.on_failure(stream, failure)
 
-    async def _read_responses(self, stream: Stream, endpoint: str) -> Failure:
+    async def _read_responses(self, stream: Stream[Connection], endpoint: str) -> Failure:
         try:
             async with asyncio.timeout(self._cap_to_create_deadline(self._stall_timeout_s)):
                 payload = await stream.read()
@@ -480,7 +483,9 @@ class _WatchTask:
         stretch_max = max(1, connection_count / _PROMPTLY_PROBED_CONNECTIONS)
         return self._silence_s * self._connections.context.rng.uniform(1, stretch_max)
 
-    async def _handle_response(self, response: rpc.WatchResponse, stream: Stream, endpoint: str) -> Failure | None:
+    async def _handle_response(
+        self, response: rpc.WatchResponse, stream: Stream[Connection], endpoint: str
+    ) -> Failure | None:
         """Handle a response, which confirms that the watch was created or carries its events.
 
         Return a failure if the server has canceled the watch.
@@ -507,7 +512,7 @@ class _WatchTask:
         cluster.record_and_check_id(cluster_id, endpoint=endpoint, expected=self._cursor.cluster_id)
         self._cursor.cluster_id = cluster_id
 
-    def _on_created(self, stream: Stream, endpoint: str) -> None:
+    def _on_created(self, stream: Stream[Connection], endpoint: str) -> None:
         self._connections.pool().on_retries_ended(self._failover)
         self._connections.pool().on_served(endpoint)
         self._stream = (stream, endpoint)

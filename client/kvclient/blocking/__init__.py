@@ -1,4 +1,18 @@
 """The blocking classes. Each passes its calls to its asyncio *twin*, such as `AsyncLock` for `Lock`.
 
-Edit the signature or docstring of a public method only in the twin, and run `make signatures`, which copies it here.
+Add a public method, or edit its signature or its docstring, only in the twin, and then run `make blocking`.
 """
+
+from typing import TYPE_CHECKING
+
+from kvclient.shared.submodules import import_on_first_use
+
+if TYPE_CHECKING:
+    from kvclient.blocking import api as api
+    from kvclient.blocking import auth as auth
+    from kvclient.blocking import cluster as cluster
+    from kvclient.blocking import maintenance as maintenance
+    from kvclient.blocking import quotas as quotas
+    from kvclient.blocking import recipes as recipes
+else:
+    __getattr__ = import_on_first_use(__name__)

@@ -1,7 +1,7 @@
 """Blocking wrappers for the asyncio classes in `kvclient.api`: past changes, watches and leases.
 
 Each wrapper holds the asyncio object as `_inner`, and runs its coroutines on the client's background event loop with
-`_run`. `make signatures` copies the signatures and docstrings of public methods from the asyncio classes.
+`_run`.
 """
 
 import threading
@@ -10,12 +10,12 @@ from contextlib import suppress
 from typing import Any, Self, TypeVar
 
 from kvclient.api.changes import AsyncChanges
-from kvclient.api.history import Change
 from kvclient.api.lease import AsyncLeaseHolder, Use
 from kvclient.api.watch import AsyncWatch
 from kvclient.blocking._base import Blocking, BlockingIterator, run_inline
 from kvclient.errors import ClientClosed
 from kvclient.model.arguments import Duration
+from kvclient.model.changes import Change
 from kvclient.model.results import Event, V
 
 T = TypeVar("T")
@@ -33,6 +33,8 @@ class Changes(Blocking[AsyncChanges[V]], Iterator[Change[V]]):
     def close(self) -> None:
         """End the iteration early."""
         run_inline(self._inner.aclose)
+
+    # `make blocking` generates the rest of this class from its asyncio twin. Do not edit it.
 
     @property
     def compact_revision(self) -> int:
@@ -55,15 +57,6 @@ class Watch(BlockingIterator[Event[V]]):
     """
 
     _inner: AsyncWatch[V]
-
-    @property
-    def revision(self) -> int:
-        """The revision up to which all events have been consumed. To resume later, watch from `revision + 1`.
-
-        The events of a transaction share one revision. This property advances to that revision only once the last of
-        those events has been consumed.
-        """
-        return self._inner.revision
 
     def __bool__(self) -> bool:
         return bool(self._inner)
@@ -92,34 +85,20 @@ class Watch(BlockingIterator[Event[V]]):
         """
         return self._inner.next_nowait() or self._run(self._inner.next(timeout=timeout))
 
+    # `make blocking` generates the rest of this class from its asyncio twin. Do not edit it.
+
+    @property
+    def revision(self) -> int:
+        """The revision up to which all events have been consumed. To resume later, watch from `revision + 1`.
+
+        The events of a transaction share one revision. This property advances to that revision only once the last of
+        those events has been consumed.
+        """
+        return self._inner.revision
+
 
 class LeaseHolder(Blocking[AsyncLeaseHolder]):
     """Base class of leases, locks and group members: a resource that is held while its lease is alive."""
-
-    @property
-    def is_held(self) -> bool:
-        """Whether this object has been acquired and is not known to be lost. Does not contact a server.
-
-        If renewals fail, `is_held` becomes False before the lease can expire, provided that this machine's clock keeps
-        running. If all of the machine's clocks stop, as in a paused virtual machine, `is_held` can still be True after
-        the lease has expired. With a lock, protect against that case by using its fencing token.
-
-        If someone revokes the lease or deletes the holder's key, `is_held` becomes False within a third of the TTL,
-        plus the time for one request.
-        """
-        return self._inner.is_held
-
-    @property
-    def lease_id(self) -> int:
-        """The lease id, for `put(..., lease=...)`. Available once acquired."""
-        return self._inner.lease_id
-
-    def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
-        """Wait until the lease is lost or released, and return True.
-
-        Return False if `timeout` passes first. With `timeout=None`, wait without a time limit.
-        """
-        return self._run(self._inner.wait_until_lost(timeout=timeout))
 
     def __bool__(self) -> bool:
         return bool(self._inner)
@@ -161,6 +140,33 @@ class LeaseHolder(Blocking[AsyncLeaseHolder]):
         """Revoke the lease, which deletes its keys. If the revocation fails, the lease is left to expire."""
         with suppress(ClientClosed):
             self._run(self._inner.release(), is_cleanup=True)
+
+    # `make blocking` generates the rest of this class from its asyncio twin. Do not edit it.
+
+    @property
+    def is_held(self) -> bool:
+        """Whether this object has been acquired and is not known to be lost. Does not contact a server.
+
+        If renewals fail, `is_held` becomes False before the lease can expire, provided that this machine's clock keeps
+        running. If all of the machine's clocks stop, as in a paused virtual machine, `is_held` can still be True after
+        the lease has expired. With a lock, protect against that case by using its fencing token.
+
+        If someone revokes the lease or deletes the holder's key, `is_held` becomes False within a third of the TTL,
+        plus the time for one request.
+        """
+        return self._inner.is_held
+
+    @property
+    def lease_id(self) -> int:
+        """The lease id, for `put(..., lease=...)`. Available once acquired."""
+        return self._inner.lease_id
+
+    def wait_until_lost(self, *, timeout: Duration | None = None) -> bool:
+        """Wait until the lease is lost or released, and return True.
+
+        Return False if `timeout` passes first. With `timeout=None`, wait without a time limit.
+        """
+        return self._run(self._inner.wait_until_lost(timeout=timeout))
 
 
 class Lease(LeaseHolder):

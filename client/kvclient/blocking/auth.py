@@ -1,9 +1,10 @@
 """`Auth`, the blocking twin of `AsyncAuth`."""
 
-from kvclient.api.auth import Access, AsyncAuth, AuthStatus, Permission
+from kvclient.api.auth import AsyncAuth
 from kvclient.blocking._base import Blocking
 from kvclient.model.arguments import Duration
 from kvclient.model.keys import Text
+from kvclient.model.permissions import Access, AuthStatus, Permission
 
 
 class Auth(Blocking[AsyncAuth]):
@@ -18,6 +19,8 @@ class Auth(Blocking[AsyncAuth]):
     exception, any user may list their own roles, and the permissions of those roles. Timeouts and other errors are as
     for `Client`.
     """
+
+    # `make blocking` generates the rest of this class from its asyncio twin. Do not edit it.
 
     def enable(self, *, timeout: Duration | None = None) -> None:
         """Turn authentication on, so that clients must log in.

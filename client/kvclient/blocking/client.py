@@ -1,4 +1,4 @@
-"""`Client`, the blocking client. `make signatures` copies its methods' signatures and docstrings from `AsyncClient`.
+"""`Client`, the blocking client. `make blocking` generates most of its methods from `AsyncClient`.
 
 A `Client` wraps an `AsyncClient`, and gives it a `BlockingDispatcher`. That dispatcher blocks the calling thread while
 a background event loop does the I/O. The coroutines of the `AsyncClient` therefore never suspend, and `run_inline` can
@@ -11,12 +11,13 @@ from os import PathLike
 from types import EllipsisType
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
-from kvclient import _deferred, types
+from kvclient import blocking, recipes
 from kvclient._connection.bridge.dispatcher import BlockingDispatcher
 from kvclient._connection.calls import RangeOptions
 from kvclient.async_client import AsyncClient, describe_client
 from kvclient.blocking._base import Blocking, Runner, iterate_inline, run_inline, started
 from kvclient.model.arguments import CHECK_INTERVAL_S, DEFAULT_TTL_S, Duration, LeaseRef, Moment
+from kvclient.model.changes import Diff, Plan
 from kvclient.model.keys import Text
 from kvclient.model.results import (
     DeleteResult,
@@ -264,11 +265,6 @@ class Client(Blocking[AsyncClient[V]]):
         codec = self._inner._values if values is None else check_codec(values)
         return Namespace(self._inner.namespace(prefix, values=codec), self._run)
 
-    @property
-    def endpoints(self) -> tuple[str, ...]:
-        """The servers' addresses, as `host:port`. They change only if the client has the option `refresh_members`."""
-        return self._inner.endpoints
-
     def __repr__(self) -> str:
         return describe_client(self, self.endpoints, self.prefix)
 
@@ -284,8 +280,6 @@ class Client(Blocking[AsyncClient[V]]):
         Calls that are waiting for a lock are removed from the lock's queue before the connections close.
         """
         self._dispatcher.close()
-
-    # Reads
 
     @overload
     def get(
@@ -352,6 +346,128 @@ class Client(Blocking[AsyncClient[V]]):
             )
         )
 
+    def watch(
+        self,
+        key: Text,
+        *,
+        prefix: bool = False,
+        start_revision: Moment = 0,
+        prev_kv: bool = False,
+        puts: bool = True,
+        deletes: bool = True,
+    ) -> "blocking.api.Watch[V]":
+        """Start watching a key or prefix. With asyncio, start the watch with `async with`, `async for` or `await`.
+
+        Args:
+            prefix: Watch all keys that start with `key`.
+            start_revision: The first revision to deliver. If it is a time, the changes after that time are delivered.
+                With 0, only the changes made after the watch starts are delivered.
+            prev_kv: Include the key's previous state in each event.
+        """
+        watch = self._inner.watch(
+            key, prefix=prefix, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes
+        )
+        return started(blocking.api.Watch(watch, self._run))
+
+    def mirror(
+        self,
+        prefix: Text,
+        *,
+        check_interval: Duration = CHECK_INTERVAL_S,
+        serializable: bool = False,
+        timeout: Duration | None = None,
+    ) -> "blocking.recipes.Mirror[V]":
+        """Create a local, read-only mapping of the keys under a prefix, which a watch keeps up to date.
+
+        Args:
+            prefix: The key prefix, which is removed from the mapping's keys.
+            check_interval: Seconds between checks that the mapping is up to date. `Mirror.staleness` normally stays
+                below twice this interval. Changes arrive independently of these checks.
+            serializable: If no quorum answers within a second, load the keys from any node. They may then be stale, and
+                `Mirror.error` is set until the mirror has caught up. A client that must log in with a password still
+                needs a quorum for the login.
+            timeout: Time limit for loading the keys, in seconds.
+        """
+        mirror = self._inner.mirror(prefix, check_interval=check_interval, serializable=serializable, timeout=timeout)
+        return blocking.recipes.Mirror(mirror, self._run)
+
+    def live(
+        self,
+        prefix: Text,
+        parse: Callable[[dict[str, V]], T],
+        *,
+        allow_empty: bool = False,
+        on_change: Callable[[T], object] | None = None,
+        check_interval: Duration = CHECK_INTERVAL_S,
+        serializable: bool = False,
+        timeout: Duration | None = None,
+    ) -> "blocking.recipes.Live[T]":
+        """Follow the keys under a prefix as settings, whose `value` is the last result of `parse`.
+
+        If the keys are invalid when the settings are opened, the parser's error is raised. If they become invalid
+        later, `value` stays as it is. With asyncio, open the settings with `async with` or `await`.
+
+        Args:
+            prefix: The key prefix, which is removed from the keys that `parse` receives. Unless it is empty, it must
+                end in a slash or in another separator, such as `:` or `_`.
+            parse: Converts a dict of the keys and their values, or raises any exception to reject them. Its result must
+                depend only on that dict. It runs on the client's event loop, so it must be quick and must not call the
+                client.
+            allow_empty: Pass a folder without keys to `parse`. By default, such a folder is invalid, with the error
+                `EmptyFolder`, because its name may be mistyped or its keys may have been moved away.
+            on_change: Is called with each later value, one call at a time. A slow callback skips to the newest value,
+                and an exception is logged. A blocking client calls it on a separate thread. With asyncio, it may be a
+                coroutine function.
+            check_interval: As for `mirror`.
+            serializable: As for `mirror`.
+            timeout: Time limit for loading the keys, in seconds.
+        """
+        live = self._inner.live(
+            prefix,
+            parse,
+            allow_empty=allow_empty,
+            on_change=None if on_change is None else recipes.live.on_own_thread(on_change),
+            check_interval=check_interval,
+            serializable=serializable,
+            timeout=timeout,
+        )
+        return blocking.recipes.Live(live, self._run)
+
+    def update(
+        self, key: Text, function: Updater[V], *, ttl: Duration | None = None, timeout: Duration | None = None
+    ) -> V | None:
+        """Atomically replace a key's value with a function of that value.
+
+            client.update("tags", lambda value: json.dumps([*json.loads(value or "[]"), "new"]))
+
+        Args:
+            function: Takes the current value, or None if the key does not exist, and returns the new value, or
+                `DELETE`. It is called again if another client changes the key first, so it should have no side
+                effects. If it raises an exception, nothing is written. With `AsyncClient` it may be asynchronous.
+            ttl: Delete the key this long after the update. By default, the key keeps its lease.
+            timeout: Time limit for all attempts, in seconds.
+
+        Returns:
+            The value that was written, or None if the key was deleted.
+
+        Raises:
+            TypeError: If `function` returns None. Nothing was written.
+            DeadlineExceeded: If time ran out, for example because of conflicts. Nothing was written.
+            UnknownOutcome: If the write may or may not have been applied.
+        """
+        return run_inline(partial(self._inner._update, key, function, ttl, timeout, can_await=False))
+
+    def txn(self) -> "Transaction[V]":
+        """Start building a transaction: `client.txn().when(...).then(...).commit()`. With asyncio, await `commit`."""
+        return Transaction(self._inner)
+
+    # `make blocking` generates the rest of this class from its asyncio twin. Do not edit it.
+
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        """The servers' addresses, as `host:port`. They change only if the client has the option `refresh_members`."""
+        return self._inner.endpoints
+
     def get_many(
         self, keys: Iterable[Text], *, revision: Moment = 0, serializable: bool = False, timeout: Duration | None = None
     ) -> list[KeyValue[V] | None]:
@@ -387,7 +503,13 @@ class Client(Blocking[AsyncClient[V]]):
         )
 
     def scan(
-        self, prefix: Text, *, revision: Moment = 0, keys_only: bool = False, timeout: Duration | None = None
+        self,
+        prefix: Text,
+        *,
+        revision: Moment = 0,
+        keys_only: bool = False,
+        serializable: bool = False,
+        timeout: Duration | None = None,
     ) -> Iterator[KeyValue[V]]:
         """Iterate over the keys that start with `prefix`, fetching them in pages at a single revision.
 
@@ -396,101 +518,15 @@ class Client(Blocking[AsyncClient[V]]):
             revision: The revision or the point in time to read at. 0 uses the revision that is current when the first
                 page is read.
             keys_only: Omit the values.
+            serializable: As for `get`.
             timeout: Time limit per page in seconds.
 
         Raises:
             Compacted: If the revision is compacted before the iteration ends.
         """
-        return iterate_inline(self._inner.scan(prefix, revision=revision, keys_only=keys_only, timeout=timeout))
-
-    def watch(
-        self,
-        key: Text,
-        *,
-        prefix: bool = False,
-        start_revision: Moment = 0,
-        prev_kv: bool = False,
-        puts: bool = True,
-        deletes: bool = True,
-    ) -> "types.Watch[V]":
-        """Start watching a key or prefix. With asyncio, start the watch with `async with`, `async for` or `await`.
-
-        Args:
-            prefix: Watch all keys that start with `key`.
-            start_revision: The first revision to deliver. If it is a time, the changes after that time are delivered.
-                With 0, only the changes made after the watch starts are delivered.
-            prev_kv: Include the key's previous state in each event.
-        """
-        watch = self._inner.watch(
-            key, prefix=prefix, start_revision=start_revision, prev_kv=prev_kv, puts=puts, deletes=deletes
+        return iterate_inline(
+            self._inner.scan(prefix, revision=revision, keys_only=keys_only, serializable=serializable, timeout=timeout)
         )
-        return started(types.Watch(watch, self._run))
-
-    def mirror(
-        self,
-        prefix: Text,
-        *,
-        check_interval: Duration = CHECK_INTERVAL_S,
-        serializable: bool = False,
-        timeout: Duration | None = None,
-    ) -> "types.Mirror[V]":
-        """Create a local, read-only mapping of the keys under a prefix, which a watch keeps up to date.
-
-        Args:
-            prefix: The key prefix, which is removed from the mapping's keys.
-            check_interval: Seconds between checks that the mapping is up to date. `Mirror.staleness` normally stays
-                below twice this interval. Changes arrive independently of these checks.
-            serializable: If no quorum answers within a second, load the keys from any node. They may then be stale, and
-                `Mirror.error` is set until the mirror has caught up. A client that must log in with a password still
-                needs a quorum for the login.
-            timeout: Time limit for loading the keys, in seconds.
-        """
-        mirror = self._inner.mirror(prefix, check_interval=check_interval, serializable=serializable, timeout=timeout)
-        return types.Mirror(mirror, self._run)
-
-    def live(
-        self,
-        prefix: Text,
-        parse: Callable[[dict[str, V]], T],
-        *,
-        allow_empty: bool = False,
-        on_change: Callable[[T], object] | None = None,
-        check_interval: Duration = CHECK_INTERVAL_S,
-        serializable: bool = False,
-        timeout: Duration | None = None,
-    ) -> "types.Live[T]":
-        """Follow the keys under a prefix as settings, whose `value` is the last result of `parse`.
-
-        If the keys are invalid when the settings are opened, the parser's error is raised. If they become invalid
-        later, `value` stays as it is. With asyncio, open the settings with `async with` or `await`.
-
-        Args:
-            prefix: The key prefix, which is removed from the keys that `parse` receives. Unless it is empty, it must
-                end in a slash or in another separator, such as `:` or `_`.
-            parse: Converts a dict of the keys and their values, or raises any exception to reject them. Its result must
-                depend only on that dict. It runs on the client's event loop, so it must be quick and must not call the
-                client.
-            allow_empty: Pass a folder without keys to `parse`. By default, such a folder is invalid, with the error
-                `EmptyFolder`, because its name may be mistyped or its keys may have been moved away.
-            on_change: Is called with each later value, one call at a time. A slow callback skips to the newest value,
-                and an exception is logged. A blocking client calls it on a separate thread. With asyncio, it may be a
-                coroutine function.
-            check_interval: As for `mirror`.
-            serializable: As for `mirror`.
-            timeout: Time limit for loading the keys, in seconds.
-        """
-        live = self._inner.live(
-            prefix,
-            parse,
-            allow_empty=allow_empty,
-            on_change=None if on_change is None else _deferred.live.on_own_thread(on_change),
-            check_interval=check_interval,
-            serializable=serializable,
-            timeout=timeout,
-        )
-        return types.Live(live, self._run)
-
-    # Writes
 
     def put(
         self,
@@ -525,7 +561,7 @@ class Client(Blocking[AsyncClient[V]]):
         unchanged_since: Moment | None = None,
         atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> "types.Plan[V]":
+    ) -> Plan[V]:
         """Atomically set many keys, as `kv-client import` does.
 
         As with `put`, a key that has a TTL or a lease becomes permanent. A permanent key that already has the given
@@ -549,6 +585,74 @@ class Client(Blocking[AsyncClient[V]]):
                 self._inner.put_many,
                 values,
                 prune=prune,
+                dry_run=dry_run,
+                unchanged_since=unchanged_since,
+                atomic=atomic,
+                timeout=timeout,
+            )
+        )
+
+    def copy(
+        self,
+        source: Text,
+        destination: Text,
+        *,
+        prefix: bool = False,
+        exclude: Iterable[Text] = (),
+        dry_run: bool = False,
+        unchanged_since: Moment | None = None,
+        atomic: bool = True,
+        timeout: Duration | None = None,
+    ) -> Plan[V]:
+        """Atomically copy a key, or the keys under a prefix, as `kv-client cp` does.
+
+        Keys at the destination are overwritten, and the destination's other keys are kept. Keys with a TTL or a lease
+        are not copied. For `dry_run`, `unchanged_since`, `atomic`, `timeout` and the other errors, see `rollback`.
+
+        Args:
+            prefix: Copy all keys that start with `source`, and replace that beginning with `destination`. No `/` is
+                added to either name, so write `copy("staging/", "prod/", prefix=True)`.
+            exclude: Keys and subfolders to leave out, by their names within `source`. A final `*` matches any ending.
+
+        Raises:
+            NothingToCopy: If there is no permanent key to copy, or an excluded name matches no key under either prefix.
+            DestinationHasLease: If a key that would be overwritten has a TTL or a lease.
+            ValueError: If a name is empty or both are equal, or if `atomic` is False and one prefix contains the other.
+        """
+        return run_inline(
+            partial(
+                self._inner.copy,
+                source,
+                destination,
+                prefix=prefix,
+                exclude=exclude,
+                dry_run=dry_run,
+                unchanged_since=unchanged_since,
+                atomic=atomic,
+                timeout=timeout,
+            )
+        )
+
+    def move(
+        self,
+        source: Text,
+        destination: Text,
+        *,
+        prefix: bool = False,
+        exclude: Iterable[Text] = (),
+        dry_run: bool = False,
+        unchanged_since: Moment | None = None,
+        atomic: bool = True,
+        timeout: Duration | None = None,
+    ) -> Plan[V]:
+        """Atomically copy keys and delete the originals, as `kv-client mv` does. See `copy`."""
+        return run_inline(
+            partial(
+                self._inner.move,
+                source,
+                destination,
+                prefix=prefix,
+                exclude=exclude,
                 dry_run=dry_run,
                 unchanged_since=unchanged_since,
                 atomic=atomic,
@@ -601,30 +705,6 @@ class Client(Blocking[AsyncClient[V]]):
             partial(self._inner.compare_and_swap, key, expected, new, ttl=ttl, keep_ttl=keep_ttl, timeout=timeout)
         )
 
-    def update(
-        self, key: Text, function: Updater[V], *, ttl: Duration | None = None, timeout: Duration | None = None
-    ) -> V | None:
-        """Atomically replace a key's value with a function of that value.
-
-            client.update("tags", lambda value: json.dumps([*json.loads(value or "[]"), "new"]))
-
-        Args:
-            function: Takes the current value, or None if the key does not exist, and returns the new value, or
-                `DELETE`. It is called again if another client changes the key first, so it should have no side
-                effects. If it raises an exception, nothing is written. With `AsyncClient` it may be asynchronous.
-            ttl: Delete the key this long after the update. By default, the key keeps its lease.
-            timeout: Time limit for all attempts, in seconds.
-
-        Returns:
-            The value that was written, or None if the key was deleted.
-
-        Raises:
-            TypeError: If `function` returns None. Nothing was written.
-            DeadlineExceeded: If time ran out, for example because of conflicts. Nothing was written.
-            UnknownOutcome: If the write may or may not have been applied.
-        """
-        return run_inline(partial(self._inner._update, key, function, ttl, timeout, can_await=False))
-
     def incr(self, key: Text, by: int = 1, *, ttl: Duration | None = None, timeout: Duration | None = None) -> int:
         """Atomically add to a counter, and return its new value. The key keeps its lease.
 
@@ -644,15 +724,9 @@ class Client(Blocking[AsyncClient[V]]):
         """
         return run_inline(partial(self._inner.incr, key, by, ttl=ttl, timeout=timeout))
 
-    def txn(self) -> "Transaction[V]":
-        """Start building a transaction: `client.txn().when(...).then(...).commit()`. With asyncio, await `commit`."""
-        return Transaction(self._inner)
-
-    # History
-
     def history(
         self, key: Text, *, prefix: bool = False, since: Moment | None = None, timeout: Duration | None = None
-    ) -> "types.Changes[V]":
+    ) -> "blocking.api.Changes[V]":
         """Iterate over the past changes of a key or prefix, oldest first, fetching them in pages.
 
         The iteration stops at the revision that was current when the iteration began.
@@ -670,7 +744,7 @@ class Client(Blocking[AsyncClient[V]]):
             OutOfRange: If `since` is in the future, or a compaction discards changes that the iteration has not read
                 yet.
         """
-        return types.Changes(self._inner.history(key, prefix=prefix, since=since, timeout=timeout), self._run)
+        return blocking.api.Changes(self._inner.history(key, prefix=prefix, since=since, timeout=timeout), self._run)
 
     def revision_at(self, moment: Moment, *, timeout: Duration | None = None) -> int:
         """Return the revision that was current at a point in time, such as `"15m"` for 15 minutes ago.
@@ -691,7 +765,7 @@ class Client(Blocking[AsyncClient[V]]):
         *,
         prefix: bool = False,
         timeout: Duration | None = None,
-    ) -> "types.Diff[V]":
+    ) -> Diff[V]:
         """Compare a key or prefix at two revisions or points in time.
 
         A key that was changed and then changed back to the same value is not reported.
@@ -718,7 +792,7 @@ class Client(Blocking[AsyncClient[V]]):
         unchanged_since: Moment | None = None,
         atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> "types.Plan[V]":
+    ) -> Plan[V]:
         """Atomically restore a key or prefix to its earlier values.
 
         The rollback is a new write, so watchers see it and it can be rolled back too.
@@ -777,9 +851,7 @@ class Client(Blocking[AsyncClient[V]]):
             )
         )
 
-    # Leases and coordination
-
-    def lease(self, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> "types.Lease":
+    def lease(self, ttl: Duration = DEFAULT_TTL_S, *, timeout: Duration | None = None) -> "blocking.api.Lease":
         """Create a lease that is renewed automatically until it is released.
 
         The lease is not granted until you enter it with `with` or call `acquire`. If you only want a key to expire,
@@ -789,7 +861,7 @@ class Client(Blocking[AsyncClient[V]]):
             ttl: Time to live in seconds, at least 1.
             timeout: Time limit for granting or revoking the lease, in seconds.
         """
-        return types.Lease(self._inner.lease(ttl, timeout=timeout), self._run)
+        return blocking.api.Lease(self._inner.lease(ttl, timeout=timeout), self._run)
 
     def grant_lease(self, ttl: Duration, *, lease_id: int = 0, timeout: Duration | None = None) -> LeaseStatus:
         """Create a lease that is not renewed automatically. For automatic renewal, use `lease`.
@@ -833,7 +905,7 @@ class Client(Blocking[AsyncClient[V]]):
         *,
         timeout: Duration | None = None,
         holder: Text | EllipsisType | None = ...,
-    ) -> "types.Lock":
+    ) -> "blocking.recipes.Lock":
         """Create a distributed lock. Like a `threading.Lock`, it is not held until `with` or `acquire` takes it.
 
         Args:
@@ -846,16 +918,16 @@ class Client(Blocking[AsyncClient[V]]):
                 console. It is truncated to 200 bytes. The default is the host name and the process id, as they are when
                 the lock is acquired. With None or "", no description is stored.
         """
-        return types.Lock(self._inner.lock(name, ttl, timeout=timeout, holder=holder), self._run)
+        return blocking.recipes.Lock(self._inner.lock(name, ttl, timeout=timeout, holder=holder), self._run)
 
-    def election(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> "types.Election[V]":
+    def election(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> "blocking.recipes.Election[V]":
         """Create a handle for campaigning in or observing a leader election.
 
         Args:
             name: The non-empty election name, as for `lock`.
             ttl: Seconds until the leadership ends if the leader dies, at least 1.
         """
-        return types.Election(self._inner.election(name, ttl), self._run)
+        return blocking.recipes.Election(self._inner.election(name, ttl), self._run)
 
     def semaphore(
         self,
@@ -865,7 +937,7 @@ class Client(Blocking[AsyncClient[V]]):
         *,
         timeout: Duration | None = None,
         holder: Text | EllipsisType | None = ...,
-    ) -> "types.Semaphore":
+    ) -> "blocking.recipes.Semaphore":
         """Create a distributed semaphore. The other arguments are the same as for `lock`.
 
         Args:
@@ -873,7 +945,9 @@ class Client(Blocking[AsyncClient[V]]):
                 queue, including the current holders. The cluster does not enforce a common limit: if callers pass
                 different values, each caller waits according to its own `limit`.
         """
-        return types.Semaphore(self._inner.semaphore(name, limit, ttl, timeout=timeout, holder=holder), self._run)
+        return blocking.recipes.Semaphore(
+            self._inner.semaphore(name, limit, ttl, timeout=timeout, holder=holder), self._run
+        )
 
     def rwlock(
         self,
@@ -882,11 +956,11 @@ class Client(Blocking[AsyncClient[V]]):
         *,
         timeout: Duration | None = None,
         holder: Text | EllipsisType | None = ...,
-    ) -> "types.ReadWriteLock":
+    ) -> "blocking.recipes.ReadWriteLock":
         """Create a distributed lock for many readers or one writer. The arguments are the same as for `lock`."""
-        return types.ReadWriteLock(self._inner.rwlock(name, ttl, timeout=timeout, holder=holder), self._run)
+        return blocking.recipes.ReadWriteLock(self._inner.rwlock(name, ttl, timeout=timeout, holder=holder), self._run)
 
-    def group(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> "types.Group[V]":
+    def group(self, name: Text, ttl: Duration = DEFAULT_TTL_S) -> "blocking.recipes.Group[V]":
         """Create a handle for joining or observing a group of live members.
 
         Args:
@@ -894,9 +968,7 @@ class Client(Blocking[AsyncClient[V]]):
                 members' keys are there. Nested names are independent: `app/web` is a separate group from `app`.
             ttl: Seconds until a member that has died is dropped.
         """
-        return types.Group(self._inner.group(name, ttl), self._run)
-
-    # Cluster
+        return blocking.recipes.Group(self._inner.group(name, ttl), self._run)
 
     def status(self, *, timeout: Duration | None = None) -> tuple[EndpointStatus, ...]:
         """Ask every endpoint for its status.
@@ -915,24 +987,24 @@ class Client(Blocking[AsyncClient[V]]):
         return run_inline(partial(self._inner.members, serializable=serializable, timeout=timeout))
 
     @property
-    def cluster(self) -> "types.Cluster":
+    def cluster(self) -> "blocking.cluster.Cluster":
         """The API that adds, promotes and removes members, and changes their peer addresses."""
-        return types.Cluster(self._inner.cluster, self._run)
+        return blocking.cluster.Cluster(self._inner.cluster, self._run)
 
     @property
-    def auth(self) -> "types.Auth":
+    def auth(self) -> "blocking.auth.Auth":
         """The API that manages users, roles and permissions."""
-        return types.Auth(self._inner.auth, self._run)
+        return blocking.auth.Auth(self._inner.auth, self._run)
 
     @property
-    def maintenance(self) -> "types.Maintenance":
+    def maintenance(self) -> "blocking.maintenance.Maintenance":
         """The maintenance API: compaction, snapshots, alarms and leadership transfer."""
-        return types.Maintenance(self._inner.maintenance, self._run)
+        return blocking.maintenance.Maintenance(self._inner.maintenance, self._run)
 
     @property
-    def quotas(self) -> "types.Quotas":
+    def quotas(self) -> "blocking.quotas.Quotas":
         """The API that sets, lists and removes the storage quotas of folders."""
-        return types.Quotas(self._inner.quotas, self._run)
+        return blocking.quotas.Quotas(self._inner.quotas, self._run)
 
 
 class Namespace(Client[V]):

@@ -14,6 +14,8 @@ class Cluster(Blocking[AsyncCluster]):
     Timeouts are as for `Client`.
     """
 
+    # `make blocking` generates the rest of this class from its asyncio twin. Do not edit it.
+
     def add_member(
         self, peer_address: str, *, learner: bool = False, member_id: int = 0, timeout: Duration | None = None
     ) -> Member:

@@ -15,6 +15,8 @@ from kvclient.model.reports import Alarm, EndpointCallers, EndpointHash, PrefixU
 class Maintenance(Blocking[AsyncMaintenance]):
     """Operator calls, available as `Client.maintenance`. Timeouts and errors are as for `Client`."""
 
+    # `make blocking` generates the rest of this class from its asyncio twin. Do not edit it.
+
     def compact(
         self, revision: Moment, *, physical: bool = False, erase: bool = False, timeout: Duration | None = None
     ) -> None:
@@ -105,19 +107,6 @@ class Maintenance(Blocking[AsyncMaintenance]):
         """
         self._run(self._inner.defragment(timeout=timeout))
 
-    def read_log(self, first_slot: int, *, timeout: Duration | None = None) -> LogReadResponse:
-        """Return a page of the replicated log, for `kv-admin archive`.
-
-        If the node that answers no longer has `first_slot` in its log, the other endpoints and members are asked. The
-        page has `is_truncated` set only if none of them returns the slot.
-
-        This call needs the root role, and is not available on etcd.
-
-        Args:
-            first_slot: The position in the log at which the page starts.
-        """
-        return self._run(self._inner.read_log(first_slot, timeout=timeout))
-
     def snapshot(self, path: str | os.PathLike[str], *, progress: Progress | None = None) -> int:
         """Save a consistent backup from the first endpoint that can provide one, and return its size in bytes.
 
@@ -158,3 +147,16 @@ class Maintenance(Blocking[AsyncMaintenance]):
             cluster_id: The cluster that the backup is from, as in `status`. Nodes of other clusters record nothing.
         """
         self._run(self._inner.record_backup(cluster_id, timeout=timeout))
+
+    def read_log(self, first_slot: int, *, timeout: Duration | None = None) -> LogReadResponse:
+        """Return a page of the replicated log, for `kv-admin archive`.
+
+        If the node that answers no longer has `first_slot` in its log, the other endpoints and members are asked. The
+        page has `is_truncated` set only if none of them returns the slot.
+
+        This call needs the root role, and is not available on etcd.
+
+        Args:
+            first_slot: The position in the log at which the page starts.
+        """
+        return self._run(self._inner.read_log(first_slot, timeout=timeout))

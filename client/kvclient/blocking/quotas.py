@@ -1,9 +1,10 @@
 """`Quotas`, the blocking twin of `AsyncQuotas`."""
 
-from kvclient.api.quotas import AsyncQuotas, Quota, QuotaList
+from kvclient.api.quotas import AsyncQuotas
 from kvclient.blocking._base import Blocking
 from kvclient.model.arguments import Duration
 from kvclient.model.keys import Text
+from kvclient.model.quotas import Quota, QuotaList
 
 
 class Quotas(Blocking[AsyncQuotas]):
@@ -12,6 +13,8 @@ class Quotas(Blocking[AsyncQuotas]):
     A prefix is taken as it is: it gets neither a final `/` nor the prefix of a namespace. On etcd, each method raises
     `Unsupported`. Timeouts and other errors are as for `Client`.
     """
+
+    # `make blocking` generates the rest of this class from its asyncio twin. Do not edit it.
 
     def set(
         self,

@@ -1,7 +1,7 @@
 """Blocking wrappers for the asyncio classes in `kvclient.recipes`: locks, elections, semaphores, groups and mirrors.
 
 Most wrappers hold the asyncio object as `_inner`, and run its coroutines on the client's background event loop with
-`_run`. `make signatures` copies the signatures and docstrings of public methods from the asyncio classes.
+`_run`.
 """
 
 import sys
@@ -72,15 +72,7 @@ class Lock(LeaseHolder):
         """
         super().release()
 
-    def locked(self) -> bool:
-        """Ask the cluster whether any client holds a lock of this name.
-
-        To find out whether this object holds the lock, use `is_held`.
-
-        Raises:
-            KvError: If the request fails.
-        """
-        return self._run(self._inner.locked())
+    # `make blocking` generates the rest of this class from its asyncio twin. Do not edit it.
 
     @property
     def key(self) -> bytes:
@@ -100,11 +92,23 @@ class Lock(LeaseHolder):
         """
         return self._inner.fencing_token
 
+    def locked(self) -> bool:
+        """Ask the cluster whether any client holds a lock of this name.
+
+        To find out whether this object holds the lock, use `is_held`.
+
+        Raises:
+            KvError: If the request fails.
+        """
+        return self._run(self._inner.locked())
+
 
 class Leadership(Lock, Generic[V]):
     """A `Lock` that publishes a value, returned by `Election.campaign`. Releasing it resigns the leadership."""
 
     _inner: AsyncLeadership[V]
+
+    # `make blocking` generates the rest of this class from its asyncio twin. Do not edit it.
 
     def proclaim(self, value: V | str) -> None:
         """Show observers a new value, without a new election.
@@ -153,6 +157,8 @@ class Election(Blocking[AsyncElection[V]]):
         leadership: Leadership[V] = Leadership(self._inner.campaign(value, timeout=timeout), self._run)
         leadership._use(leadership._inner._campaign)
         return leadership
+
+    # `make blocking` generates the rest of this class from its asyncio twin. Do not edit it.
 
     def leader(self) -> KeyValue[V] | None:
         """Return the leader's key and value, or None if there are no candidates.
@@ -230,6 +236,8 @@ class ReadWriteLock(Blocking[AsyncReadWriteLock]):
     between, you deadlock: the second read lock waits for the writer, which waits for the first.
     """
 
+    # `make blocking` generates the rest of this class from its asyncio twin. Do not edit it.
+
     def read(self) -> Lock:
         """Create a read lock, which waits only for the writers that arrived before it."""
         return Lock(self._inner.read(), self._run)
@@ -254,6 +262,8 @@ class GroupMember(LeaseHolder):
     """
 
     _inner: AsyncGroupMember
+
+    # `make blocking` generates the rest of this class from its asyncio twin. Do not edit it.
 
     @property
     def member_id(self) -> str:
@@ -300,20 +310,6 @@ class Group(Blocking[AsyncGroup[V]]):
         member.acquire()
         return member
 
-    def members(self) -> dict[str, V]:
-        """Return each member's data by its id, in the order of joining.
-
-        A key without a lease, or with data that the `values` format rejects, is left out and logged as a warning.
-        """
-        return self._run(self._inner.members())
-
-    def watch(self) -> Observer[dict[str, V]]:
-        """Return an iterator of dicts like the one that `members` returns.
-
-        It yields the current members at once, and then yields the members again after each change.
-        """
-        return Observer(self._inner.watch(), self._run)
-
     def wait_for(self, count: int, *, timeout: Duration | None = None) -> dict[str, V]:
         """Wait until the group has at least `count` members, and return them.
 
@@ -331,6 +327,22 @@ class Group(Blocking[AsyncGroup[V]]):
                 that time, as in an outage.
         """
         return self._run(self._inner._wait_for(count, to_wait_s(timeout), caller=threading.get_ident()))
+
+    # `make blocking` generates the rest of this class from its asyncio twin. Do not edit it.
+
+    def members(self) -> dict[str, V]:
+        """Return each member's data by its id, in the order of joining.
+
+        A key without a lease, or with data that the `values` format rejects, is left out and logged as a warning.
+        """
+        return self._run(self._inner.members())
+
+    def watch(self) -> Observer[dict[str, V]]:
+        """Return an iterator of dicts like the one that `members` returns.
+
+        It yields the current members at once, and then yields the members again after each change.
+        """
+        return Observer(self._inner.watch(), self._run)
 
 
 class LocalCopy(LocalCopyBase[S]):

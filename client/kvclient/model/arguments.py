@@ -10,6 +10,12 @@ DEFAULT_TTL_S: Final = 10  # longer than a leader election, but short enough to 
 CHECK_INTERVAL_S: Final = 5.0  # the default `check_interval` of a mirror
 
 
+DEFAULT_TIMEOUT_S = 5.0
+
+
+TIMEOUT_MAX_S = 365 * 86_400.0  # gRPC deadlines are integers; an infinite one would overflow
+
+
 class _HasLeaseId(Protocol):
     @property
     def lease_id(self) -> int: ...
@@ -72,3 +78,11 @@ def to_lease_id(lease: LeaseRef | None) -> int:
     if not isinstance(lease_id, int | None):
         raise TypeError(f"lease must be a lease or its id, not {lease!r}")
     return lease_id or 0
+
+
+def validate_timeout(timeout: Duration) -> float:
+    """Return `timeout` in seconds, raising ValueError if it is out of range."""
+    timeout_s = to_seconds(timeout)
+    if not 0 < timeout_s <= TIMEOUT_MAX_S:
+        raise ValueError(f"timeout must be greater than 0 and at most {TIMEOUT_MAX_S:.0f} seconds, got {timeout_s!r}")
+    return timeout_s

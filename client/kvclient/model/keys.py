@@ -1,5 +1,6 @@
 """Conversion of keys, values and key ranges to etcd's wire format."""
 
+from collections.abc import Iterable
 from typing import NamedTuple
 
 __all__ = ["Text"]
@@ -72,3 +73,22 @@ def to_printable(raw: bytes) -> str:
     """Decode bytes for display, escaping control characters and invalid UTF-8."""
     text = raw.decode("utf-8", "backslashreplace")
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
+
+
+def parts_within(wanted: KeyRange, ranges: Iterable[KeyRange]) -> list[KeyRange]:
+    """Return the parts of `wanted` that `ranges` cover, in key order and without overlaps."""
+    parts: list[KeyRange] = []
+    for keys in sorted(filter(None, (intersect(wanted, keys) for keys in ranges))):
+        if not parts or (parts[-1].range_end != NO_END and parts[-1].range_end < keys.key):
+            parts.append(keys)
+        else:
+            ends = (parts[-1].range_end, keys.range_end)
+            parts[-1] = KeyRange(parts[-1].key, NO_END if NO_END in ends else max(ends))
+    return parts
+
+
+def intersect(first: KeyRange, second: KeyRange) -> KeyRange | None:
+    """Return the keys that are in both ranges, or None if there are none."""
+    start = max(first.key, second.key)
+    end = min((keys.range_end for keys in (first, second) if keys.range_end != NO_END), default=NO_END)
+    return KeyRange(start, end) if end == NO_END or start < end else None

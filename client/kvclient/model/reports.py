@@ -1,8 +1,10 @@
 """The results of maintenance calls: hashes, disk usage, callers and alarms."""
 
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from kvclient.errors import KvError
+from kvclient.model.results import KeyValue
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,3 +80,19 @@ class Alarm:
 
     member_id: int
     name: str
+
+
+class Contender(NamedTuple):
+    """A client that holds a lock or waits for it.
+
+    Attributes:
+        kv: The contender's key in the lock's queue.
+        description: The text with which the contender describes itself to other clients.
+        holds: Whether the contender holds the lock. For a semaphore, that depends on the semaphore's limit, which each
+            contender records in the name of a second key. If the second key is missing, `holds` is True only if the
+            contender is first in the queue.
+    """
+
+    kv: KeyValue
+    description: bytes
+    holds: bool

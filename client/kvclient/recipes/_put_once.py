@@ -10,11 +10,11 @@ from collections.abc import Callable
 from typing import Any, cast
 
 from kvclient._connection.calls import transaction
-from kvclient._connection.context import remaining_s
 from kvclient._connection.manager import ConnectionManager
 from kvclient.api.keep_alive import KeepAlive, clock
 from kvclient.model.results import KeyValue, RangeResult
 from kvclient.model.transaction import Compare, Get, Put, TransactionBuilder
+from kvclient.shared.clock import remaining_s
 
 
 async def put_once(

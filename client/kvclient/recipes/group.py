@@ -15,9 +15,6 @@ from functools import partial
 from typing import Any, Generic, Self
 
 from kvclient._connection import calls
-from kvclient._connection.backoff import (
-    restart_delay_s,
-)
 from kvclient._connection.manager import ConnectionManager
 from kvclient.api.keep_alive import KeepAlive, clock
 from kvclient.api.lease import AsyncLeaseHolder, Use
@@ -41,9 +38,13 @@ from kvclient.model.transaction import Compare, Put, TransactionBuilder
 from kvclient.model.values import Codec, decode_kv, encode_value
 from kvclient.recipes._put_once import put_once
 from kvclient.recipes._slash import explain_empty_group
-from kvclient.recipes.informer import AsyncObserver, Entries, Informer, request_timeout_s
+from kvclient.recipes.informer import AsyncObserver, Entries, Informer
 from kvclient.recipes.locks import reserved_range
 from kvclient.shared.background_log import background_log
+from kvclient.shared.backoff import (
+    request_timeout_s,
+    restart_delay_s,
+)
 from kvclient.shared.outage import Outage
 
 logger = logging.getLogger(__name__)

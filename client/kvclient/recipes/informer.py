@@ -9,14 +9,9 @@ import logging
 import math
 from collections.abc import AsyncIterator, Callable, Iterable
 from copy import copy
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Generic, TypeVar
 
 from kvclient._connection import calls
-from kvclient._connection.backoff import (
-    BACKGROUND_PATIENCE_S,
-    restart_delay_s,
-)
-from kvclient._connection.context import remaining_s
 from kvclient._connection.manager import ConnectionManager
 from kvclient.api.keep_alive import clock
 from kvclient.api.watch import AsyncWatch, WatchCursor
@@ -31,21 +26,16 @@ from kvclient.errors import (
 )
 from kvclient.model.keys import Text, prefix_range, to_printable
 from kvclient.model.results import Event, KeyValue, V
+from kvclient.shared.backoff import (
+    BACKGROUND_PATIENCE_S,
+    restart_delay_s,
+)
+from kvclient.shared.clock import remaining_s
 from kvclient.shared.outage import Outage
 
 T = TypeVar("T")
 
 logger = logging.getLogger(__name__)
-
-_SHORTEST_TIMEOUT_S: Final = 1.0
-
-
-def request_timeout_s(wait_s: float | None) -> float:
-    """Return the request timeout for a caller that waits for `wait_s`.
-
-    The result is at least `_SHORTEST_TIMEOUT_S`, because even a caller that does not wait needs time for one request.
-    """
-    return math.inf if wait_s is None else max(wait_s, _SHORTEST_TIMEOUT_S)
 
 
 def to_name(key: Text) -> str:

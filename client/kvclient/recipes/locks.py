@@ -30,13 +30,12 @@ from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, 
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from types import EllipsisType
-from typing import Any, Final, Generic, NamedTuple, Self
+from typing import Any, Final, Generic, Self
 
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvclient._connection.backoff import CALLER_PATIENCE_S
 from kvclient._connection.calls import TXN_METHOD, Call, grant_operation, range_, strip_namespace
-from kvclient._connection.context import DEFAULT_TIMEOUT_S, STALL_TIMEOUT_MAX_S, remaining_s
+from kvclient._connection.context import STALL_TIMEOUT_MAX_S
 from kvclient._connection.manager import INTERRUPTED_WAIT_S, ConnectionManager
 from kvclient.api.keep_alive import CLOCK_CHECK_S, KeepAlive, clock
 from kvclient.api.lease import AsyncLeaseHolder, Mutex, Use
@@ -52,9 +51,10 @@ from kvclient.errors import (
     Unavailable,
     UnknownOutcome,
 )
-from kvclient.model.arguments import Duration, to_lease_ttl_s, to_wait_s
+from kvclient.model.arguments import DEFAULT_TIMEOUT_S, Duration, to_lease_ttl_s, to_wait_s
 from kvclient.model.keys import KeyRange, Text, prefix_range, single_key, to_bytes, to_printable
 from kvclient.model.misuse import Reminder
+from kvclient.model.reports import Contender
 from kvclient.model.results import KeyValue, RangeResult, V
 from kvclient.model.values import Codec, UndecodableValue, decode_kv, encode_value
 from kvclient.recipes._contenders import LEASE_ID, PERMIT, READER, is_contender, is_intact
@@ -62,6 +62,8 @@ from kvclient.recipes._description import describe, format_holder
 from kvclient.recipes._put_once import put_once
 from kvclient.recipes._queue_cache import Contenders, QueueCache
 from kvclient.recipes.informer import AsyncObserver, Informer
+from kvclient.shared.backoff import CALLER_PATIENCE_S
+from kvclient.shared.clock import remaining_s
 from kvclient.shared.process import start_task
 
 logger = logging.getLogger(__name__)
@@ -120,22 +122,6 @@ async def _find_holder(connections: ConnectionManager, queue: KeyRange) -> KeyVa
         if holder is not None or not response.more:
             break
     return holder
-
-
-class Contender(NamedTuple):
-    """A client that holds a lock or waits for it.
-
-    Attributes:
-        kv: The contender's key in the lock's queue.
-        description: The text with which the contender describes itself to other clients.
-        holds: Whether the contender holds the lock. For a semaphore, that depends on the semaphore's limit, which each
-            contender records in the name of a second key. If the second key is missing, `holds` is True only if the
-            contender is first in the queue.
-    """
-
-    kv: KeyValue
-    description: bytes
-    holds: bool
 
 
 def find_queue(kv: KeyValue) -> KeyRange | None:

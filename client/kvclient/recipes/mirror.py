@@ -18,10 +18,6 @@ from functools import partial
 from typing import Any, Final, Generic, Protocol, Self, TypeVar, cast
 
 from kvclient._connection import calls
-from kvclient._connection.backoff import (
-    BACKGROUND_PATIENCE_S,
-    CALLER_PATIENCE_S,
-)
 from kvclient._connection.context import RevisionRead
 from kvclient._connection.manager import ConnectionManager
 from kvclient.api.history import to_revision
@@ -33,7 +29,12 @@ from kvclient.model.results import KeyValue, V
 from kvclient.model.values import Codec, UndecodableValue, decode_value
 from kvclient.recipes._overlay import SnapshotEntries
 from kvclient.recipes._slash import explain_mirror_miss
-from kvclient.recipes.informer import Entries, Informer, request_timeout_s, to_name
+from kvclient.recipes.informer import Entries, Informer, to_name
+from kvclient.shared.backoff import (
+    BACKGROUND_PATIENCE_S,
+    CALLER_PATIENCE_S,
+    request_timeout_s,
+)
 from kvclient.shared.process import reset_clients_if_forked
 
 _POLL_INTERVAL_S: Final = 0.005  # how often `wait_for` looks at the snapshot

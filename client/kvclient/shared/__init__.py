@@ -1,4 +1,5 @@
-"""The parts of the client that `kv-admin`, embedded stores and the pytest fixtures use too. Nothing here is public.
+"""The parts of the client that `kv-client`, `kv-admin`, embedded stores and the pytest fixtures use too.
 
-A node imports none of this. What the client shares with a node is in the package `kvcommon`.
+Nothing here is public, and a node imports none of it. What the client shares with a node is in the package
+`kvcommon`.
 """

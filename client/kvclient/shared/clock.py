@@ -20,3 +20,8 @@ monotonic: Callable[[], float] = (
 _CLOCK_NAME: Final = "CLOCK_MONOTONIC" if sys.platform == "darwin" else "CLOCK_BOOTTIME"
 _CLOCK_ID: Final = getattr(time, _CLOCK_NAME, None)
 since_boot: Callable[[], float] = time.monotonic if _CLOCK_ID is None else partial(time.clock_gettime, _CLOCK_ID)
+
+
+def remaining_s(deadline: float, now: float) -> float:
+    """Return the time until `deadline`, but at least 1 ms so that it is a valid timeout."""
+    return max(0.001, deadline - now)

@@ -8,8 +8,8 @@ import signal
 from typing import Any
 
 import click
+from kvcli.common import raise_interrupted
 from kvclient import KvError
-from kvclient.cli.common import raise_interrupted
 from kvcommon.limits import InputTooLarge
 
 from kvstore.acceptor_log.errors import StorageError

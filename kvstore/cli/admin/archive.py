@@ -10,8 +10,8 @@ from functools import partial
 from threading import Event
 
 import click
+from kvcli.parsing.credentials import CredentialOptions
 from kvclient import Client, PermissionDenied
-from kvclient.cli.parsing.credentials import CredentialOptions
 from kvclient.errors import Unauthenticated
 from prometheus_client import REGISTRY
 

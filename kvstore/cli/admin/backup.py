@@ -5,8 +5,8 @@ from pathlib import Path
 from typing import Final
 
 import click
+from kvcli.parsing.credentials import CredentialOptions
 from kvclient import Client, KvError
-from kvclient.cli.parsing.credentials import CredentialOptions
 from kvclient.errors import Code
 
 from kvstore.admin.backup import BackupJob

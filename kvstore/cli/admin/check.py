@@ -7,8 +7,8 @@ from datetime import timedelta
 from pathlib import Path
 
 import click
-from kvclient.api.history import parse_moment
-from kvclient.cli.common import ExitCode
+from kvcli.common import ExitCode
+from kvclient.model.moments import parse_moment
 from rich.markup import escape
 
 from kvstore.acceptor_log.directory import holds_store

@@ -5,9 +5,9 @@ from functools import partial
 from typing import TextIO
 
 import click
+from kvcli.common import ExitCode
+from kvcli.parsing.credentials import CredentialOptions
 from kvclient import Client
-from kvclient.cli.common import ExitCode
-from kvclient.cli.parsing.credentials import CredentialOptions
 from kvclient.shared.credentials import Credentials
 from kvcommon.data_files import refuse_node_file
 

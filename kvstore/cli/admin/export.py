@@ -6,9 +6,9 @@ from itertools import chain
 from pathlib import Path
 
 import click
-from kvclient.cli import formats
-from kvclient.cli.common import BYTES, preview, to_folder
-from kvclient.cli.output.plans import TemporaryKeys
+from kvcli import formats
+from kvcli.common import BYTES, preview, to_folder
+from kvcli.output.plans import TemporaryKeys
 
 from kvstore.admin.encryption import Identities
 from kvstore.admin.scratch import scratch_directory

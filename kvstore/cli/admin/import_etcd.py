@@ -5,8 +5,8 @@ from dataclasses import asdict
 from pathlib import Path
 
 import click
+from kvcli.parsing.credentials import CredentialOptions
 from kvclient import Client
-from kvclient.cli.parsing.credentials import CredentialOptions
 from kvcommon.data_files import refuse_node_file
 
 from kvstore.admin.errors import require_suitable_sqlite

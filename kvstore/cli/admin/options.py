@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any, Final
 
 import click
-from kvclient.cli.common import OUTPUT_FORMATS
-from kvclient.cli.parsing.credentials import CredentialOptions, credential_options
+from kvcli.common import OUTPUT_FORMATS
+from kvcli.parsing.credentials import CredentialOptions, credential_options
 
 from kvstore.admin.encryption import Identities, Recipients, parse_recipient, read_identities
 from kvstore.admin.errors import AdminError

@@ -7,7 +7,7 @@ from functools import partial
 from pathlib import Path
 
 import click
-from kvclient.api.history import format_time, parse_moment
+from kvclient.model.moments import format_time, parse_moment
 from kvcommon.key_text import has_key_text
 
 from kvstore.admin.archive import Archive

@@ -9,9 +9,9 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from kvclient import JSON, AsyncClient, Client, Compacted, Delete, PermissionDenied, Put
 from kvclient._connection import calls
-from kvclient.api.history import format_time, parse_moment
 from kvclient.api.plan import Planner
 from kvclient.errors import FutureRevision, OutOfRange, PlanConflict, WiderChange
+from kvclient.model.moments import format_time, parse_moment
 
 from tests.client.cli.runner import CliRunner
 from tests.seeds import seeds

@@ -226,7 +226,7 @@ def test_the_same_change_by_another_client_is_no_conflict(client, races, monkeyp
     target = client.put_many(good).revision
     if not atomic:
         monkeypatch.setattr("kvclient.api.plan.PARTS_MAX", 4)
-        monkeypatch.setattr("kvclient.api.plan._STEP_KEYS", 2)
+        monkeypatch.setattr("kvclient.model.changes._STEP_KEYS", 2)
     change = {
         "rollback": partial(client.rollback, "a/", target, prefix=True),
         "prune": partial(client.put_many, good, prune="a/"),

@@ -7,11 +7,11 @@ import sys
 from dataclasses import dataclass
 
 import pytest
-from kvclient.cli.program import main
+from kvcli.program import main
 
 from tests.waiting import WAIT_S
 
-COMMAND = [sys.executable, "-W", "error", "-m", "kvclient.cli"]
+COMMAND = [sys.executable, "-W", "error", "-m", "kvcli"]
 
 TIMEOUTS = ("0.1", "3", "30")  # to try in turn: on a busy machine, a short one can expire before anything is sent
 

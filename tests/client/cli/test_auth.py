@@ -9,8 +9,8 @@ import subprocess
 from urllib.parse import urlencode
 
 import pytest
+from kvcli.common import ExitCode
 from kvclient import Client, PermissionDenied
-from kvclient.cli.common import ExitCode
 
 from tests.client.cli.runner import COMMAND, CliRunner, error_line
 from tests.e2e.clusters import kv_admin

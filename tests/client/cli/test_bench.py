@@ -8,8 +8,8 @@ import re
 from itertools import pairwise
 
 import pytest
-from kvclient.cli.commands.bench import KINDS, Histogram
-from kvclient.cli.common import ExitCode
+from kvcli.commands.bench import KINDS, Histogram
+from kvcli.common import ExitCode
 from kvclient.errors import Code
 from kvproto.session_pb2 import ClientBatch
 

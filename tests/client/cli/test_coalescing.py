@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from kvcli.common import ExitCode
 from kvclient import Client
-from kvclient._connection.backoff import BACKGROUND_PATIENCE_S
-from kvclient.cli.common import ExitCode
+from kvclient.shared.backoff import BACKGROUND_PATIENCE_S
 
 from kvstore.admin.restore import restore
 from tests.client.cli.runner import COMMAND, error_line

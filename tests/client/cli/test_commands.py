@@ -12,9 +12,9 @@ from importlib import metadata
 
 import click
 import pytest
+from kvcli.common import ExitCode
+from kvcli.program import main
 from kvclient import __version__
-from kvclient.cli.common import ExitCode
-from kvclient.cli.program import main
 from kvproto.command_pb2 import Entry, PublishMember
 
 from kvstore.system.versions import LATEST_CLUSTER_VERSION

@@ -3,8 +3,8 @@
 import re
 
 import pytest
+from kvcli.common import ExitCode
 from kvclient import Client, Compacted
-from kvclient.cli.common import ExitCode
 
 from tests.client.cli.runner import CliRunner, error_line
 from tests.virtual.threaded import InProcessCluster

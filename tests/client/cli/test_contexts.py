@@ -14,8 +14,8 @@ from pathlib import Path
 import click.testing
 import pytest
 import trustme
+from kvcli.common import ExitCode
 from kvclient import AsyncClient, Client
-from kvclient.cli.common import ExitCode
 from kvclient.shared.contexts import Context, contexts_path, editing_contexts, read_contexts
 from kvclient.shared.endpoints import DEFAULT_ENDPOINT, split_urls
 

@@ -5,9 +5,9 @@ import json
 import shlex
 
 import pytest
+from kvcli.common import ExitCode
 from kvclient import Client
 from kvclient.api.plan import Planner
-from kvclient.cli.common import ExitCode
 from kvclient.errors import Code, Unavailable
 
 from tests.client.cli.runner import CliRunner, error_line

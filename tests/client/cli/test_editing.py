@@ -6,7 +6,7 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from kvclient.cli.common import ExitCode
+from kvcli.common import ExitCode
 
 from tests.client.cli.runner import COMMAND, CliRunner
 from tests.waiting import WAIT_S

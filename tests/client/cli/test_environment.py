@@ -7,8 +7,8 @@ import shlex
 import pytest
 import yaml
 from dotenv import dotenv_values
+from kvcli.common import ExitCode
 from kvclient import Client
-from kvclient.cli.common import ExitCode
 from pydantic import BaseModel
 from pydantic_settings import BaseSettings
 
@@ -18,9 +18,7 @@ def variables(monkeypatch) -> dict[str, str]:
     """Collect the variables that `exec` sets, and keep it from replacing this process."""
     changed: dict[str, str] = {}
 
-    monkeypatch.setattr(
-        "kvclient.cli.commands.environment.replace_process", lambda _command, added: changed.update(added)
-    )
+    monkeypatch.setattr("kvcli.commands.environment.replace_process", lambda _command, added: changed.update(added))
     return changed
 
 

@@ -11,7 +11,7 @@ import subprocess
 
 import pytest
 from grpc import StatusCode
-from kvclient.cli.common import INT64_MAX
+from kvcli.common import INT64_MAX
 from kvproto.etcd.rpc_pb2 import RangeRequest
 
 from tests.client import raw_server as raw

@@ -4,8 +4,8 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+from kvcli.common import ExitCode
 from kvclient import Client
-from kvclient.cli.common import ExitCode
 
 from kvstore.replica.requests.writes import WriteTracker
 from tests.client.cli.runner import CliRunner

@@ -13,11 +13,10 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from kvcli import formats
+from kvcli.common import ExitCode, Settings
+from kvcli.output import plans
 from kvclient import Client
-from kvclient.api import plan
-from kvclient.cli import formats
-from kvclient.cli.common import ExitCode, Settings
-from kvclient.cli.output import plans
 from kvclient.errors import Code, Unavailable
 
 from tests.client.cli.runner import COMMAND, CliRunner, error_line
@@ -548,7 +547,7 @@ def test_export_follows_a_link_and_json_lines_are_recognized_under_any_name(cli,
 
 
 def test_stream_that_fails_midway_says_how_to_undo_it(cli, client, monkeypatch):
-    monkeypatch.setattr(plan, "_STEP_KEYS", 1)
+    monkeypatch.setattr("kvclient.model.changes._STEP_KEYS", 1)
     pairs = [(b"app/x/1", b""), (b"app/y/1", b""), (b"app/z", b"x" * 1_600_000)]
     result = cli("import", "--in-steps", stdin=b"".join(formats.encode_line(*pair) for pair in pairs))
     assert (result.code, len(contents(client))) == (ExitCode.UNKNOWN_OUTCOME, 2)
@@ -573,7 +572,7 @@ def rewrite_after_check(monkeypatch, file: Path, content: bytes) -> None:
     "rest", [b"", b'{"key": "app/', formats.encode_line(b"other", b"1")], ids=["shortened", "malformed", "elsewhere"]
 )
 def test_stream_fails_clearly_if_its_file_is_rewritten_after_the_check(cli, client, monkeypatch, intact_lines, rest):
-    monkeypatch.setattr(plan, "_STEP_KEYS", 1)
+    monkeypatch.setattr("kvclient.model.changes._STEP_KEYS", 1)
     lines = [formats.encode_line(b"app/%d" % number, b"1") for number in range(4)]
     file = Path("keys.jsonl")
     file.write_bytes(b"".join(lines))
@@ -590,7 +589,7 @@ def test_stream_fails_clearly_if_its_file_is_rewritten_after_the_check(cli, clie
 
 
 def test_stream_writes_no_key_that_was_appended_after_the_check(cli, client, monkeypatch):
-    monkeypatch.setattr(plan, "_STEP_KEYS", 1)
+    monkeypatch.setattr("kvclient.model.changes._STEP_KEYS", 1)
     lines = [formats.encode_line(b"app/%d" % number, b"1") for number in range(8)]
     file = Path("keys.jsonl")
     file.write_bytes(b"".join(lines[:3]))

@@ -4,8 +4,8 @@ import errno
 import os
 
 import pytest
-from kvclient.cli.common import ExitCode
-from kvclient.cli.files import open_output
+from kvcli.common import ExitCode
+from kvcli.files import open_output
 
 
 def test_overwrite_that_fails_midway_keeps_the_whole_export(tmp_path, monkeypatch, capsys):

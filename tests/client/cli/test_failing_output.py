@@ -5,9 +5,9 @@ import shlex
 import sys
 
 import pytest
+from kvcli.common import ExitCode
+from kvcli.program import main
 from kvclient import Client
-from kvclient.cli.common import ExitCode
-from kvclient.cli.program import main
 from kvclient.errors import Code, Unavailable
 from kvclient.types import Auth
 

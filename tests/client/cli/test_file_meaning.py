@@ -11,9 +11,9 @@ from contextlib import suppress
 import pytest
 import yaml
 from dotenv import dotenv_values
-from kvclient.cli import formats
-from kvclient.cli.formats import FormatError
-from kvclient.cli.formats.pitfalls import check_lists
+from kvcli import formats
+from kvcli.formats import FormatError
+from kvcli.formats.pitfalls import check_lists
 
 from tests.client.cli.test_formats import AWKWARD, assert_agrees, flatten, read, write_tree
 from tests.seeds import seeds
@@ -295,7 +295,7 @@ def test_messages_do_not_quote_a_password(file_format, template):
 
 @pytest.mark.parametrize("version", ["0.21.1", "1.0.1", "1.2.2", "1.2.4"])
 def test_older_python_dotenv_stops_only_env_files(monkeypatch, version):
-    monkeypatch.setattr("kvclient.cli.formats.env.dotenv_version", version)
+    monkeypatch.setattr("kvcli.formats.env.dotenv_version", version)
     with pytest.raises(FormatError, match=version):
         read("A= # comment", "env")
     assert read("A: b", "yaml") == {"A": "b"}
@@ -303,7 +303,7 @@ def test_older_python_dotenv_stops_only_env_files(monkeypatch, version):
 
 @pytest.mark.parametrize("version", ["1.2.5", "1.2.10", "1.10.0", "2.0.0rc1"])
 def test_newer_python_dotenv_reads_env_files(monkeypatch, version):
-    monkeypatch.setattr("kvclient.cli.formats.env.dotenv_version", version)
+    monkeypatch.setattr("kvcli.formats.env.dotenv_version", version)
     assert read("A= # comment", "env") == {"A": ""}
 
 

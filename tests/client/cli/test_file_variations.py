@@ -6,8 +6,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from kvclient.cli.common import ExitCode
-from kvclient.cli.formats import FormatError
+from kvcli.common import ExitCode
+from kvcli.formats import FormatError
 
 from tests.client.cli.runner import CliRunner, error_line
 from tests.client.cli.test_file_meaning import export

@@ -10,8 +10,8 @@ from itertools import count, product
 from pathlib import Path
 
 import pytest
-from kvclient.cli.common import Interrupted, raise_interrupted
-from kvclient.cli.files import open_output
+from kvcli.common import Interrupted, raise_interrupted
+from kvcli.files import open_output
 
 from tests.waiting import WAIT_S
 
@@ -26,7 +26,7 @@ APP, EXPORTER, STRANGER, USERS = range(61001, 61005)  # ids of users and groups
 # It changes its user after the imports, because other users may be unable to read this Python.
 WRITER = f"""
 import contextlib, os, sys
-from kvclient.cli.files import open_output
+from kvcli.files import open_output
 
 user, *paths = sys.argv[1:]
 os.setgroups([{APP}])

@@ -8,8 +8,8 @@ import pytest
 import yaml
 from hypothesis import given
 from hypothesis import strategies as st
-from kvclient.cli import formats
-from kvclient.cli.formats import FormatError, merge_layers, read_layer
+from kvcli import formats
+from kvcli.formats import FormatError, merge_layers, read_layer
 
 AWKWARD = [
     *("", " ", "no", "y", "010", "08", "1.10", "1.5", "-0", "-0.0", "1e3", "1e+16", "12", "1:30", "~", "null", "true"),

@@ -3,8 +3,8 @@
 import json
 
 import pytest
+from kvcli.common import ExitCode
 from kvclient.blocking.maintenance import Maintenance
-from kvclient.cli.common import ExitCode
 from kvclient.model.reports import Alarm
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import AlarmRequest
@@ -26,9 +26,9 @@ def health_during_alarm(cli, *options):
 
 
 def test_cluster_serves_exactly_while_it_has_a_quorum(monkeypatch):
-    monkeypatch.setattr("kvclient.cli.diagnosis.TIMEOUT_S", WAIT_S)
+    monkeypatch.setattr("kvcli.diagnosis.TIMEOUT_S", WAIT_S)
     variables = {}
-    monkeypatch.setattr("kvclient.cli.commands.environment.replace_process", lambda _, added: variables.update(added))
+    monkeypatch.setattr("kvcli.commands.environment.replace_process", lambda _, added: variables.update(added))
     with InProcessCluster() as cluster:
         cli = CliRunner(monkeypatch, KV_ENDPOINTS=",".join(cluster.endpoints))
         survivor = ("--endpoints", cluster.endpoint(3))

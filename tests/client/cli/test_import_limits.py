@@ -8,8 +8,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from kvclient.cli import formats
-from kvclient.cli.common import ExitCode
+from kvcli import formats
+from kvcli.common import ExitCode
 
 from tests.client.cli.runner import COMMAND, error_line
 from tests.client.cli.test_formats import read

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from kvclient.cli.common import ExitCode
+from kvcli.common import ExitCode
 
 from tests.client.cli.runner import error_line
 

@@ -4,8 +4,8 @@ import os
 import subprocess
 
 import pytest
+from kvcli.common import ExitCode
 from kvclient import Client
-from kvclient.cli.common import ExitCode
 from kvclient.shared.contexts import Context, editing_contexts
 from kvclient.shared.inheritance import NO_ENDPOINT, endpoint_variables
 

@@ -6,8 +6,8 @@ import subprocess
 import tracemalloc
 
 import pytest
+from kvcli.common import ExitCode
 from kvclient import InvalidArgument
-from kvclient.cli.common import ExitCode
 
 from tests.client.cli.runner import COMMAND, error_line
 from tests.waiting import WAIT_S

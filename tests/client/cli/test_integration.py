@@ -11,12 +11,13 @@ import sys
 import threading
 from pathlib import Path
 
+import kvcli
 import kvclient
 import psutil
 import pytest
+from kvcli.common import ExitCode
 from kvclient import Client
 from kvclient.blocking.recipes import Election
-from kvclient.cli.common import ExitCode
 from kvclient.errors import Code, LeaseLost, PermissionDenied, Unavailable, UnknownOutcome
 
 from tests.client.cli.runner import COMMAND, CliRunner, error_line
@@ -233,11 +234,12 @@ def test_standby_that_loses_its_lease_still_takes_over(start_cli, client):
 
 @pytest.mark.long
 @pytest.mark.parametrize("holder", ["lock x", "elect x me"])
-@pytest.mark.parametrize("upgrade", ["removed", "overwritten"])
+@pytest.mark.parametrize("upgrade", ["removed", "psutil removed", "overwritten"])
 def test_waiter_names_the_holder_once_and_outlasts_an_upgrade(endpoint, client, tmp_path, holder, upgrade):
     installation = tmp_path / "installation"
     shutil.copytree(Path(kvclient.__file__).parent, installation / "kvclient")
-    if upgrade == "removed":
+    shutil.copytree(Path(kvcli.__file__).parent, installation / "kvcli")
+    if upgrade == "psutil removed":
         shutil.copytree(Path(psutil.__file__).parent, installation / "psutil")
     (installation / "python").symlink_to(os.path.realpath(sys.executable))
     command = [installation / "python", *COMMAND[1:], "--endpoints", endpoint, *holder.split(), "--", "echo", "ran"]
@@ -252,14 +254,19 @@ def test_waiter_names_the_holder_once_and_outlasts_an_upgrade(endpoint, client, 
     ):
         try:
             assert b"held by " + first.key in terminal.readline()
-            if upgrade == "removed":
+            if upgrade.endswith("removed"):
                 shutil.rmtree(installation)
             for path in installation.rglob("*.py"):
                 path.write_text("raise SystemExit(9)")
         finally:
             first.release()
-        assert (waiter.communicate(timeout=WAIT_S)[0], waiter.returncode) == ("ran\n", 0)
+        result = waiter.communicate(timeout=WAIT_S)[0], waiter.returncode
+        if upgrade == "psutil removed":  # no supervisor can start, so the command must not run
+            assert (result, b"start it again" in terminal.readline()) == (("", 3), True)
+        else:
+            assert result == ("ran\n", 0)
         assert not select.select([terminal], [], [], 0)[0]
+    assert not client.get("x/", prefix=True)
 
 
 @pytest.mark.long
@@ -283,8 +290,8 @@ def test_failing_hints_do_not_fail_the_command(cli, client, monkeypatch):
     releasing = threading.Thread(target=first.release)
     monkeypatch.setattr("kvclient.recipes.locks._find_holder", fail)
     monkeypatch.setattr("kvclient.recipes.locks._format_holders", fail)
-    monkeypatch.setattr("kvclient.cli.commands.holding._UNATTENDED_QUIET_S", 0.1)
-    monkeypatch.setattr("kvclient.cli.commands.holding.print_warning", release_first)
+    monkeypatch.setattr("kvcli.commands.holding._UNATTENDED_QUIET_S", 0.1)
+    monkeypatch.setattr("kvcli.commands.holding.print_warning", release_first)
     assert cli("lock", "door/", "--", "sh", "-c", "exit 7").code == 7
     releasing.join()
 
@@ -301,7 +308,7 @@ def test_standby_retries_only_an_outage_after_it_has_queued_or_within_its_wait(c
 
     campaign = Election.campaign
     monkeypatch.setattr(Election, "campaign", campaign_after_failures)
-    monkeypatch.setattr("kvclient.cli.commands.holding.restart_delay_s", lambda _rng: 0)
+    monkeypatch.setattr("kvcli.commands.holding.restart_delay_s", lambda _rng: 0)
     cases = [
         ([], [LeaseLost, Unavailable, UnknownOutcome, LeaseLost], 7),
         ([], [Unavailable], ExitCode.FAILED),

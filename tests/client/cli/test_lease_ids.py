@@ -4,8 +4,8 @@ import json
 import re
 
 import pytest
+from kvcli.common import ExitCode
 from kvclient._connection.calls import new_lease_id
-from kvclient.cli.common import ExitCode
 
 from kvstore.api.pipeline.write_path import random_lease_id
 from tests.client.cli.runner import CliRunner

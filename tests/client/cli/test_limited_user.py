@@ -1,7 +1,7 @@
 """`kv-client ls`, `cp`, `mv`, `wait` and `health` for a user who may use only some keys."""
 
 import pytest
-from kvclient.cli.common import ExitCode
+from kvcli.common import ExitCode
 
 from tests.client.cli.runner import CliRunner, error_line
 from tests.client.cli.test_copying import run_undo

@@ -5,9 +5,9 @@ import random
 import shlex
 
 import pytest
+from kvcli.common import ExitCode
+from kvcli.program import main
 from kvclient import Client
-from kvclient.cli.common import ExitCode
-from kvclient.cli.program import main
 from kvclient.model.keys import to_printable
 
 from tests.client.cli.runner import CliRunner

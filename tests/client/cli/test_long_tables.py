@@ -3,7 +3,7 @@
 import sys
 
 import pytest
-from kvclient.cli.output.tables import print_table
+from kvcli.output.tables import print_table
 from rich.cells import cell_len
 
 from tests.counting import count_lines

@@ -3,8 +3,8 @@
 from itertools import product
 
 import pytest
+from kvcli.program import main
 from kvclient import Client
-from kvclient.cli.program import main
 
 from tests.cli.test_help import paths_of
 from tests.client.cli.runner import CliRunner, error_line

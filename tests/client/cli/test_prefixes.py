@@ -4,8 +4,8 @@ import re
 import shlex
 
 import pytest
+from kvcli.common import ExitCode
 from kvclient import Client
-from kvclient.cli.common import ExitCode
 
 from tests.client.cli.runner import CliRunner, error_line
 from tests.waiting import WAIT_S

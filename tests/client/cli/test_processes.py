@@ -18,9 +18,9 @@ from types import SimpleNamespace
 
 import psutil
 import pytest
+from kvcli.common import ExitCode
+from kvcli.processes import runner
 from kvclient import Client
-from kvclient.cli.common import ExitCode
-from kvclient.cli.processes import runner
 
 from kvstore.net.ports import free_base_port
 from tests.client.cli import job, probe
@@ -37,7 +37,7 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can run a c
 
 def with_grace(grace_s: float) -> list[str]:
     """Return `COMMAND` with another time between SIGTERM and SIGKILL."""
-    imports = "from kvclient.cli import main; from kvclient.cli.processes import runner"
+    imports = "from kvcli import main; from kvcli.processes import runner"
     return [sys.executable, "-c", f"{imports}; runner._GRACE_S = {grace_s}; main()"]
 
 

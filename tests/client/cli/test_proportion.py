@@ -5,9 +5,9 @@ import json
 import random
 
 import pytest
-from kvclient.api.plan import Difference
-from kvclient.cli import formats
-from kvclient.cli.output.plans import print_differences
+from kvcli import formats
+from kvcli.output.plans import print_differences
+from kvclient.model.changes import Difference
 from kvclient.model.results import KeyValue
 
 from tests.counting import count_lines

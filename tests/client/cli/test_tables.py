@@ -1,7 +1,7 @@
 """Tables look the same whether or not rich lays them out."""
 
 import pytest
-from kvclient.cli.output.tables import print_table
+from kvcli.output.tables import print_table
 from rich.console import Console
 from rich.table import Table
 from rich.text import Text

@@ -5,9 +5,9 @@ from contextlib import suppress
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
+from kvcli.commands.txn_text import parse_transaction
+from kvcli.lease_ids import format_lease_id
 from kvclient import Compare, Delete, Get, Put
-from kvclient.cli.commands.txn_text import parse_transaction
-from kvclient.cli.lease_ids import format_lease_id
 from kvcommon.errors import FormatError
 from kvcommon.shell import quote
 

@@ -9,11 +9,11 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from kvcli.common import ExitCode
+from kvcli.parsing.credentials import CredentialOptions
+from kvcli.program import main
 from kvclient import Client, Delete, Put
 from kvclient.api import plan
-from kvclient.cli.common import ExitCode
-from kvclient.cli.parsing.credentials import CredentialOptions
-from kvclient.cli.program import main
 
 from tests.client.cli.runner import CliRunner
 from tests.waiting import WAIT_S
@@ -135,7 +135,7 @@ def test_undo_of_unfinished_steps_spares_what_others_wrote_between_them(cli, cli
     with monkeypatch.context() as patch:
         patch.setattr(plan.Planner, "_commit_step", commit_and_interfere)
         patch.setattr(plan, "PARTS_MAX", 2)
-        patch.setattr(plan, "_STEP_KEYS", 1)
+        patch.setattr("kvclient.model.changes._STEP_KEYS", 1)
         result = cli(*IMPORT.split(), "--prefix", "shop", "--in-steps", stdin=b'{"1": 1, "2": 2, "3": 3}')
     assert (result.code, paste(result).code) == (ExitCode.UNKNOWN_OUTCOME, 0)
     assert contents(client) == before | {b"shop/between": b"theirs", b"shop/3": b"theirs"}

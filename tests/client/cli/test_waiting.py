@@ -5,8 +5,8 @@ import signal
 import subprocess
 
 import pytest
+from kvcli.common import ExitCode
 from kvclient import Client, Delete, Put
-from kvclient.cli.common import ExitCode
 
 from tests.client.cli.runner import COMMAND, CliRunner, error_line
 from tests.waiting import WAIT_S

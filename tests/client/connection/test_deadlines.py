@@ -4,11 +4,11 @@ import asyncio
 
 import pytest
 from kvclient import AsyncClient, DeadlineExceeded, Put, Unavailable
-from kvclient._connection.backoff import BACKOFF_INITIAL_S
 from kvclient._connection.manager import ConnectionManager
 from kvclient._connection.pool import ConnectionPool
 from kvclient._connection.retry import Failure
 from kvclient.errors import Code
+from kvclient.shared.backoff import BACKOFF_INITIAL_S
 
 from tests.waiting import WAIT_S
 

@@ -20,17 +20,8 @@ from kvclient import (
     Unavailable,
     UnknownOutcome,
 )
-from kvclient._connection.backoff import BACKOFF_INITIAL_S, CALLER_PATIENCE_S
 from kvclient._connection.failover import Failover, Request, Step, next_step
-from kvclient._connection.retry import (
-    TIMEOUT_MAX_S,
-    Cause,
-    Failure,
-    cluster_change_failure,
-    more_informative_failure,
-    to_error,
-    validate_timeout,
-)
+from kvclient._connection.retry import Cause, Failure, cluster_change_failure, more_informative_failure, to_error
 from kvclient.errors import (
     AlreadyExists,
     ClusterChangedUnknownOutcome,
@@ -43,6 +34,8 @@ from kvclient.errors import (
     Unauthenticated,
     Unsupported,
 )
+from kvclient.model.arguments import TIMEOUT_MAX_S, validate_timeout
+from kvclient.shared.backoff import BACKOFF_INITIAL_S, CALLER_PATIENCE_S
 from kvproto.status import Reason
 
 TEXT = "etcdserver: some text"

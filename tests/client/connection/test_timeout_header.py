@@ -4,7 +4,7 @@ import re
 
 import pytest
 from kvclient._connection.pool import timeout_header
-from kvclient._connection.retry import TIMEOUT_MAX_S
+from kvclient.model.arguments import TIMEOUT_MAX_S
 
 
 @pytest.mark.parametrize("timeout_s", [1e-9, 0.999, 1, 1.001, 10.9999, 11, 100_000.5, TIMEOUT_MAX_S])

@@ -9,7 +9,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from kvclient import Client, __version__
-from kvclient.api.history import format_time
+from kvclient.model.moments import format_time
 from playwright.sync_api import Error, expect
 
 from kvstore.acceptor_log.space import DirectoryVolume, Usage

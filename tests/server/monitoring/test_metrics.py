@@ -9,8 +9,8 @@ from contextlib import asynccontextmanager, suppress
 from urllib.request import urlopen
 
 import pytest
+from kvcli.diagnosis import is_listening
 from kvclient import AsyncClient, Client, Compare, Delete, KvError, Put
-from kvclient.cli.diagnosis import is_listening
 
 from kvstore.acceptor_log import SqliteAcceptorLog
 from kvstore.net.ports import free_base_port

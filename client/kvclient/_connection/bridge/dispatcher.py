@@ -19,17 +19,16 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final, TypeVar, cast
 
-from kvclient._connection.backoff import CALLER_PATIENCE_S
 from kvclient._connection.bridge.speed import Inbox, NotifiableLoop, WakeupChain
 from kvclient._connection.bridge.waiter import Waiter
-from kvclient._connection.context import remaining_s
 from kvclient._connection.manager import INTERRUPTED_WAIT_S, ConnectionManager
 from kvclient._connection.session.driver import StreamUnsupported
 from kvclient._connection.session.pending import PendingCall
 from kvclient.errors import ClientClosed
 from kvclient.model.arguments import Duration
 from kvclient.shared import process
-from kvclient.shared.clock import monotonic
+from kvclient.shared.backoff import CALLER_PATIENCE_S
+from kvclient.shared.clock import monotonic, remaining_s
 from kvclient.shared.process import reset_clients_if_forked, unpatched_by_gevent
 
 T = TypeVar("T")

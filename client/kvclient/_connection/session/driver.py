@@ -23,6 +23,7 @@ from kvproto.session_pb2 import ClientBatch, Leader, ServerBatch
 
 from kvclient._connection.context import ClientContext
 from kvclient._connection.failover import Request
+from kvclient._connection.grpc import Connection
 from kvclient._connection.pool import ConnectionPool
 from kvclient._connection.retry import CLOSED_DURING_CALL, Cause, Failure
 from kvclient._connection.session.engine import DisconnectReason, SessionEngine
@@ -424,7 +425,7 @@ class _SessionStream:
         self._pool = pool
         # Opening a new session is a write, so the answer includes every revision that the client has seen.
         self._min_revision = 0 if open_request.open.session else pool.context.cluster.revision
-        self._rpc: Stream  # set once connected
+        self._rpc: Stream[Connection]  # set once connected
         self._task = start_task(self._run(open_request))
 
     @property

@@ -14,12 +14,12 @@ from typing import Any, Final
 
 from kvproto.session_pb2 import GetResults, Opened
 
-from kvclient._connection.backoff import (
-    backoff_delay_s,
-)
 from kvclient._connection.failover import WRITE_RETRY_MARGIN_S
 from kvclient._connection.session.pending import Kind, PendingCall, State
 from kvclient.model.results import KeyValue
+from kvclient.shared.backoff import (
+    backoff_delay_s,
+)
 
 # The most requests in flight, even if the server allows more. It also limits how far the sequence number of a new write
 # may be ahead of the oldest unanswered write.

@@ -1,0 +1,5 @@
+"""Entry point for `python -m kvcli`."""
+
+from kvcli import main
+
+main()

@@ -1,0 +1,1 @@
+"""The commands of `kv-client`. `kvcli.program` says which module has which command."""

@@ -1,5 +1,0 @@
-"""Entry point for `python -m kvclient.cli`."""
-
-from kvclient.cli import main
-
-main()

@@ -96,6 +96,8 @@ def look_back(client) -> None:
     client.diff("", before, prefix=True)
     client.rollback("", before, prefix=True)
     client.put_many({"a": "3"})
+    client.copy("a", "copied")
+    client.move("copied", "moved")
 
 
 @use

@@ -60,6 +60,8 @@ CALLS = {
     "Client.namespace": lambda kv: kv.namespace("n").get("ew").value,
     "Client.put": lambda kv: stored(kv, kv.put("k", NEW)),
     "Client.put_many": lambda kv: kv.put_many({"k": NEW}).differences[0].new.value,
+    "Client.copy": lambda kv: kv.copy("new", "copied").differences[0].new.value,
+    "Client.move": lambda kv: kv.move("new", "moved").differences[0].new.value,
     "Client.compare_and_swap": lambda kv: stored(kv, kv.compare_and_swap("k", OLD, NEW)),
     "Client.update": lambda kv: kv.update("k", lambda value: value - OLD + NEW),
     "Client.txn Transaction.commit": commit,

@@ -8,11 +8,14 @@ be saved where the volume later hides it. Only something outside the volume can 
   There is one record for each directory and machine, because machines may share a home directory.
 
 Records are optional. If the home directory is missing or read-only, none is kept.
+
+Any access to a network file system can hang, so no volume is touched unless it leads to the directory or the records.
 """
 
 import errno
 import hashlib
 import os
+from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -23,6 +26,7 @@ from kvstore.system.mounts import ConfiguredMount, Mount, read_configured_mounts
 from kvstore.system.platform import fsync
 
 _RECORDS_MAX: Final = 256
+_LINKS_MAX: Final = 40  # in one path, as in Linux
 # A machine does not finish booting without these. If fstab lists one that is not mounted, this process is in a
 # container or chroot that was made from the image of a machine.
 _SYSTEM_DIRECTORIES: Final = frozenset(map(Path, ("/", "/home", "/tmp", "/usr", "/var", "/var/tmp")))  # noqa: S108
@@ -77,10 +81,12 @@ def _describe_missing_volume(directory: Path, mounts: dict[Path, Mount]) -> str 
         return None
     real = _real(directory)
     changed_at_ns = _last_change_of_databases_ns(real)
+    entries = list(read_configured_mounts())
+    others = {*mounts, *(entry.point for entry in entries)} - _on_the_way(directory)
     # A directory that has been in use below a `noauto` entry shows that the entry is obsolete.
     configured = [
-        entry._replace(point=_real(entry.point))
-        for entry in read_configured_mounts()
+        entry._replace(point=_resolve_outside(entry.point, others))
+        for entry in entries
         if entry.point.is_absolute()
         and entry.point not in _SYSTEM_DIRECTORIES
         and entry.point != Path(entry.source)  # a directory that is bound onto itself, to change its mount options
@@ -136,6 +142,27 @@ def _real(path: Path) -> Path:
     return Path(os.path.realpath(path))
 
 
+def _on_the_way(directory: Path) -> set[Path]:
+    """Return the real paths of `directory` and of all directories that lead to it."""
+    given = directory.absolute()
+    return {each for real in map(_real, (given, *given.parents)) for each in (real, *real.parents)}
+
+
+def _resolve_outside(path: Path, volumes: Collection[Path], links_max: int = _LINKS_MAX) -> Path:
+    """Resolve the symbolic links in an absolute path, except for the links on the `volumes`, which are not touched."""
+    resolved = Path("/")
+    for position, name in enumerate(path.parts[1:], start=1):
+        if resolved in volumes:
+            return resolved.joinpath(*path.parts[position:])
+        # Unlike `lstat`, which would enter a mount point, listing the parent asks only the parent's file system.
+        with suppress(OSError), os.scandir(resolved) as entries:
+            if links_max and any(entry.name == name and entry.is_symlink() for entry in entries):
+                target = resolved.joinpath(os.readlink(resolved / name), *path.parts[position + 1 :])
+                return _resolve_outside(target, volumes, links_max - 1)
+        resolved = resolved.parent if name == ".." else resolved / name
+    return resolved
+
+
 def _last_change_of_databases_ns(directory: Path) -> int:
     """Return when a database or backup in `directory` was last written or moved, or 0 if there is none."""
     with suppress(OSError):
@@ -169,12 +196,12 @@ def _read_record(record: Path, *, unless_before_ns: int = 0) -> list[Path]:
 
 def _update_records(directory: Path, mounts: dict[Path, Mount]) -> None:
     """Record the mount points that lead to `directory`. A record holds the directory and then those points."""
-    given = directory.absolute()
-    real = _real(given)
-    on_the_way = {_mount_of(_real(path), mounts) for path in (given, *given.parents)}
-    points = {mount.point for mount in on_the_way if mount is not None and mount.type not in _IN_MEMORY} - {Path("/")}
+    real = _real(directory)
+    on_the_way = _on_the_way(directory)
+    points = {point for point in on_the_way & mounts.keys() if mounts[point].type not in _IN_MEMORY} - {Path("/")}
     # Keep no record of a temporary directory, unless it has a volume of its own.
-    for temporary in map(_real, map(Path, filter(None, (os.environ.get("TMPDIR"), *_TEMPORARY_DIRECTORIES)))):
+    for name in filter(None, (os.environ.get("TMPDIR"), *_TEMPORARY_DIRECTORIES)):
+        temporary = _resolve_outside(Path(name).absolute(), mounts.keys() - on_the_way)
         if real.is_relative_to(temporary):
             points -= {temporary, *temporary.parents}
 
@@ -186,6 +213,7 @@ def _update_records(directory: Path, mounts: dict[Path, Mount]) -> None:
         elif _may_create(record):
             record.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             _write_record(record, b"\0".join(map(bytes, (real, *useful))))
+            _drop_old_records(record, points)
 
 
 def _may_create(record: Path) -> bool:
@@ -205,15 +233,17 @@ def _write_record(record: Path, content: bytes) -> None:
         file.flush()
         fsync(file.fileno())  # a volume is most likely to be missing at the boot that follows a power loss
 
-    records = list(record.parent.iterdir())
-    if len(records) > _RECORDS_MAX:
-        records.remove(record)
-        for old in sorted(records, key=_importance)[: _RECORDS_MAX // 2]:
+
+def _drop_old_records(newest: Path, points: set[Path]) -> None:
+    """Bound the number of records. `points` are the mount points that lead to the directory of the `newest` record."""
+
+    def importance(record: Path) -> tuple[bool, int]:
+        """Rank the records of deleted directories on these volumes lowest, and then the least recently used."""
+        directory, *recorded = os.fsdecode(record.read_bytes()).split("\0")
+        is_deleted = points.issuperset(map(Path, recorded)) and not os.path.exists(directory)
+        return not is_deleted, record.stat().st_mtime_ns
+
+    records = [record for record in newest.parent.iterdir() if record != newest]
+    if len(records) >= _RECORDS_MAX:
+        for old in sorted(records, key=importance)[: _RECORDS_MAX // 2]:
             old.unlink(missing_ok=True)
-
-
-def _importance(record: Path) -> tuple[bool, int]:
-    """Rank a record. The records of deleted directories rank lowest, and then the least recently used."""
-    directory, *points = os.fsdecode(record.read_bytes()).split("\0")
-    is_deleted = not os.path.exists(directory) and all(map(os.path.ismount, points))
-    return not is_deleted, record.stat().st_mtime_ns

@@ -33,7 +33,8 @@ class Machine:
 
     def mount(self, *, device: str = "8:2", root: object = "/", kind: str = "ext4 /dev/sdb", at: object = "") -> None:
         with (self.root / "mountinfo").open("a") as file:
-            file.write(f"2 1 {device} {escape(root)} {escape(at or self.point)} rw shared:1 - {kind} rw\n")
+            mount_id = file.tell()
+            file.write(f"{mount_id} 1 {device} {escape(root)} {escape(at or self.point)} rw shared:1 - {kind} rw\n")
 
     def write_fstab(self, text: str) -> None:
         (self.root / "fstab").write_text(text.format(point=escape(self.point)))
@@ -139,6 +140,40 @@ def test_bind_mount_needs_the_volume_of_its_source(machine: Machine, monkeypatch
     machine.refusal(target)
 
 
+@pytest.mark.parametrize("is_mounted", [True, False])
+def test_other_volumes_are_not_touched(machine: Machine, monkeypatch: pytest.MonkeyPatch, is_mounted: bool) -> None:
+    nas, link = machine.root / "nas", machine.root / "link"
+    (nas / "inner").mkdir(parents=True)
+    link.symlink_to(nas / "linked")
+    machine.write_fstab("".join(f"server:/ {point} nfs\n" for point in (nas, nas / "inner", link)))
+    (machine.units / "nas.mount").write_text(f"[Mount]\nWhere={nas}/unit\n")
+    if is_mounted:
+        machine.mount(device="0:50", kind="nfs server:/", at=nas)
+        resolve_directory(nas / "backups")
+        monkeypatch.setenv("TMPDIR", str(nas / "tmp"))
+    machine.mount()
+    monkeypatch.setattr(volumes, "_RECORDS_MAX", 1)
+    paths = []
+
+    def spy(function):
+        return lambda path, *arguments, **options: paths.append(str(path)) or function(path, *arguments, **options)
+
+    with monkeypatch.context() as patch:
+        for name in ("stat", "lstat", "readlink", "scandir", "listdir"):
+            patch.setattr(os, name, spy(getattr(os, name)))
+        resolve_directory(machine.data, created=[])
+    assert [path for path in paths if path.startswith(str(nas))] == []
+
+
+def test_mount_point_may_be_listed_by_a_link(machine: Machine) -> None:
+    (machine.home / "link").symlink_to(f"../{machine.point.name}")
+    (machine.home / "loop").symlink_to("loop")
+    machine.write_fstab(f"/dev/sdc {machine.home}/loop ext4\n/dev/sdb {machine.home}/link ext4")
+    machine.refusal()
+    machine.mount()
+    resolve_directory(machine.data)
+
+
 def test_store_below_a_noauto_entry_stays_usable(machine: Machine) -> None:
     machine.data.mkdir()
     (machine.data / "state.db").touch()
@@ -221,8 +256,7 @@ def test_directory_may_move_from_a_ram_disk_to_the_disk(machine: Machine) -> Non
 
 
 @pytest.mark.long
-def test_records_of_deleted_directories_are_dropped_first(machine: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(os.path, "ismount", lambda path: path == str(machine.point))
+def test_records_of_deleted_directories_are_dropped_first(machine: Machine) -> None:
     machine.mount()
     resolve_directory(machine.data, created=[])
     for number in range(600):

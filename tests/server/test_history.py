@@ -235,7 +235,8 @@ async def test_every_node_logs_that_the_time_was_set_back(virtual_cluster, monke
 
 @pytest.mark.long
 @pytest.mark.kv_cluster(nodes=1, quota_backend_bytes=1 << 20)
-async def test_large_delete_can_be_undone_after_small_writes(virtual_cluster) -> None:
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_large_delete_can_be_undone_after_small_writes(virtual_cluster, restarts: bool) -> None:
     client = virtual_cluster.client()
     store = virtual_cluster.node(1).store
     keys = [f"app/{number}" for number in range(4400)]
@@ -244,6 +245,9 @@ async def test_large_delete_can_be_undone_after_small_writes(virtual_cluster) ->
     assert store.size_in_use_bytes() < 0.65 * (1 << 20)
     await client.delete("app/", prefix=True)
     assert store.size_in_use_bytes() > 1 << 20
+    if restarts:
+        await virtual_cluster.terminate(1)
+        await virtual_cluster.restart(1)
     for _ in range(10):
         await client.put("heartbeat", "")
         await asyncio.sleep(1)

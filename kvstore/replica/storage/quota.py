@@ -111,15 +111,19 @@ class _Demand:
     def __init__(self) -> None:
         self._written_bytes_max: float | None = None  # `written_bytes` may reach this value without a compaction
 
-    def needs_space(self, *, written_bytes: int, free_bytes: float) -> bool:
+    def needs_space(self, *, written_bytes: int, free_bytes: float, deletion_bytes: float) -> bool:
         """Return whether the history must be compacted to fit its budget. Call this regularly.
 
         Args:
             written_bytes: A size that puts increase, and that deletes do not increase.
             free_bytes: The unused part of the budget, which is negative if the history exceeds the budget.
+            deletion_bytes: How much the stored deletions have reduced `free_bytes`. A node that has just started has
+                not seen how much was free before a delete, and works it out from this number.
         """
-        if free_bytes >= 0 or self._written_bytes_max is None:
-            self._written_bytes_max = written_bytes + max(free_bytes, 0)
+        if free_bytes >= 0:
+            self._written_bytes_max = written_bytes + free_bytes
+        elif self._written_bytes_max is None:
+            self._written_bytes_max = written_bytes + max(free_bytes + deletion_bytes, 0)
         return written_bytes > self._written_bytes_max
 
 
@@ -197,6 +201,7 @@ class Quota:
         is_needed = self._database_demand.needs_space(
             written_bytes=store.live_bytes() + index.history_in_database.total_bytes - index.tombstone_bytes,
             free_bytes=bytes_max - store.history_bytes(),
+            deletion_bytes=index.tombstone_bytes,
         )
         is_nearly_full = self._stored_bytes() > (2 - _WRITABLE_SHARE_MIN) * self._database_bytes
         return HistoryLimit(index.history_in_database, bytes_max) if is_needed or is_nearly_full else None
@@ -209,7 +214,10 @@ class Quota:
         # Add the memory that garbage collection has freed, so that `written_bytes` does not fall with it.
         collected_bytes = index.history_in_index.total_bytes - index.history_in_index.stored_bytes
         is_needed = self._index_demand.needs_space(
-            written_bytes=index.memory_bytes + collected_bytes, free_bytes=bytes_max - history_bytes
+            written_bytes=index.memory_bytes + collected_bytes,
+            free_bytes=bytes_max - history_bytes,
+            # A deleted key adds all its memory to the history, but only the share outside the reserve to the budget.
+            deletion_bytes=history_bytes * _INDEX_RESERVE_SHARE,
         )
         is_nearly_full = room_bytes < _WRITABLE_SHARE_MIN * self._index_bytes
         return HistoryLimit(index.history_in_index, bytes_max) if is_needed or is_nearly_full else None

@@ -313,12 +313,22 @@ def test_compaction_that_an_alarm_blocks_follows_its_end() -> None:
     [({"quota_bytes": 200_000}, 800), ({"quota_bytes": None, "index_quota_bytes": 200_000}, 730)],
     ids=["database", "index"],
 )
-def test_deleted_keys_are_kept_until_writes_need_their_space(quota: dict[str, int], key_count: int) -> None:
+@pytest.mark.parametrize("restarts", [0, 2])
+def test_deleted_keys_are_kept_until_writes_need_their_space(
+    quota: dict[str, int], key_count: int, restarts: int
+) -> None:
     cluster, leader = start(3, **quota, use_state_checker=False)
     for number in range(key_count):
         cluster.write(leader, put(f"old/{number}"))
     cluster.run(1)
     assert write(cluster, leader, Entry(delete_range=DeleteRangeRequest(key=b"old/", range_end=b"old0")))
+    for _ in range(restarts):
+        cluster.run(60)  # for a checkpoint, or the nodes would see the delete again when they replay their logs
+        for node_id in (1, 2, 3):
+            cluster.crash(node_id)
+        for node_id in (1, 2, 3):
+            cluster.start(node_id)
+        leader = cluster.elect()[0]
     for number in range(10):
         assert write(cluster, leader, put(f"small/{number}"))
         cluster.run(1)

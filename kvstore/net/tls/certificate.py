@@ -11,7 +11,7 @@ import base64
 import ipaddress
 import re
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Final, TypeAlias
@@ -22,8 +22,10 @@ from kvstore.net.tls.config import NODE_URI_PREFIX
 
 EXPIRY_WARNING: Final = timedelta(days=30)
 
+_COMMON_NAME: Final = "2.5.4.3"
+
 Name: TypeAlias = tuple[tuple[str, str], ...]
-"""The type and the text of each attribute of an issuer's name."""
+"""The type, as a dotted object identifier, and the text of each attribute of an issuer's name."""
 
 Serial: TypeAlias = tuple[Name, int]
 """An issuer's name and a serial number, which together identify a certificate."""
@@ -58,18 +60,23 @@ class Certificate:
 
         with _parsing():
             parsed = x509.Certificate.load(encoded, strict=True)
-            extension_ids = [extension["extn_id"].dotted for extension in parsed["tbs_certificate"]["extensions"]]
-            if len(set(extension_ids)) < len(extension_ids):
+            # Only the extensions that are needed are parsed, so that a flaw in another one does no harm.
+            all_extensions = parsed["tbs_certificate"]["extensions"]
+            extensions = {extension["extn_id"].native: extension for extension in all_extensions}
+            if len(extensions) < len(all_extensions):
                 raise ValueError("an extension occurs twice")
 
-            def alternative_names(kind: str) -> list[bytes]:
-                return [name.chosen.contents for name in parsed.subject_alt_name_value or () if name.name == kind]
+            def extension_value(name: str) -> Any:
+                return extensions[name]["extn_value"].parsed if name in extensions else None
 
-            common_names = [text for kind, text in _attributes(parsed.subject) if kind == "common_name"]
+            def alternative_names(kind: str) -> list[bytes]:
+                return [name.chosen.contents for name in extension_value("subject_alt_name") or () if name.name == kind]
+
+            common_names = [_text(value) for kind, value in _attributes(parsed.subject) if kind == _COMMON_NAME]
             uris = [uri.decode() for uri in alternative_names("uniform_resource_identifier")]
-            usages = parsed.extended_key_usage_value
+            usages = extension_value("extended_key_usage")
             return cls(
-                serial=(_attributes(parsed.issuer), parsed.serial_number),
+                serial=(_issuer_name(parsed.issuer), parsed.serial_number),
                 common_name=common_names[-1] if common_names else "",
                 dns_names=tuple(name.decode().lower().rstrip(".") for name in alternative_names("dns_name")),
                 ip_addresses=tuple(str(ipaddress.ip_address(address)) for address in alternative_names("ip_address")),
@@ -168,7 +175,7 @@ def parse_revoked(content: bytes) -> frozenset[Serial]:
     for encoded in _pem_blocks(content, b"X509 CRL") or [content]:
         with _parsing():
             parsed = crl.CertificateList.load(encoded, strict=True)
-            issuer = _attributes(parsed.issuer)
+            issuer = _issuer_name(parsed.issuer)
             entries = parsed["tbs_cert_list"]["revoked_certificates"]
             revoked.update((issuer, entry["user_certificate"].native) for entry in entries)
     return frozenset(revoked)
@@ -183,10 +190,37 @@ def _parsing() -> Iterator[None]:
         raise ValueError(str(error)) from error
 
 
-def _attributes(name: Any) -> Name:
-    """Return the attributes of a subject or an issuer, in the order of their encoding."""
-    # Use the texts, because a CA may encode its name with other string types in its revocation list.
-    return tuple((pair["type"].native, str(pair["value"].native)) for part in name.chosen for pair in part)
+def _attributes(name: Any) -> Iterator[tuple[str, bytes]]:
+    """Yield the type and the encoded value of each attribute of a name, in the order of their encoding."""
+    from asn1crypto import core  # noqa: PLC0415
+
+    # `pair["value"]` would insist on the string type that the standard prescribes for the attribute, which OpenSSL does
+    # not use for some, such as `telephoneNumber`.
+    for pair in (pair for part in name.chosen for pair in part):
+        kind = core.ObjectIdentifier.load(pair.contents)
+        yield kind.dotted, pair.contents[len(kind.dump()) :]
+
+
+def _text(value: bytes) -> str:
+    """Decode a string of any ASN.1 type, or raise `ValueError`."""
+    from asn1crypto import core  # noqa: PLC0415
+
+    string = core.load(value)
+    if not isinstance(string, core.AbstractString):
+        raise ValueError("a common name is not a string")
+    return str(string.native)
+
+
+def _issuer_name(name: Any) -> Name:
+    """Return a name in a form that is equal in a CA's certificates and in its revocation lists."""
+
+    # Prefer the text, because a CA may encode its name with other string types in its revocation list.
+    def comparable(value: bytes) -> str:
+        with suppress(ValueError):
+            return _text(value)
+        return value.hex()
+
+    return tuple((kind, comparable(value)) for kind, value in _attributes(name))
 
 
 def _pem_blocks(content: bytes, label: bytes) -> list[bytes]:

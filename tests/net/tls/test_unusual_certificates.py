@@ -2,6 +2,7 @@
 
 import base64
 import random
+import subprocess
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -29,6 +30,8 @@ KINDS = {
     "ampersand in a PrintableString": ("CN=root,O=R&D", (b"\x0c\x03R&D", b"\x13\x03R&D"), "root"),
     "ampersand in the name": ("CN=R&D", (b"\x0c\x03R&D", b"\x13\x03R&D"), "R&D"),
     "explicit critical=FALSE": ("CN=root", (b"\x01\x01\xff", b"\x01\x01\x00"), "root"),
+    "telephone number": ("CN=root,2.5.4.20=555", (b"", b""), "root"),
+    "country as a UTF8String": ("CN=root,C=DE", (b"\x13\x02DE", b"\x0c\x02DE"), "root"),
     "BMPString": ("CN=abcd", (b"\x0c\x04abcd", b"\x1e\x04\x00J\x00\xf6"), "Jö"),
 }
 
@@ -113,3 +116,23 @@ def test_damaged_input_raises_only_value_errors(certs, parse):
         except ValueError:
             refusals += 1
     assert refusals
+
+
+@pytest.mark.slow
+@pytest.mark.needs("openssl")
+@pytest.mark.parametrize(
+    "attribute", ["telephoneNumber=555", "x500UniqueIdentifier=a", "postalAddress=a", "UID=a", "unstructuredName=a"]
+)
+def test_any_attribute_may_be_in_the_name_of_the_ca(tmp_path, attribute):
+    cert, key = tmp_path / "ca.crt", tmp_path / "ca.key"
+    command = ["openssl", "req", "-x509", "-newkey", "ed25519", "-nodes", "-subj", f"/CN=ca/{attribute}"]
+    subprocess.run([*command, "-out", cert, "-keyout", key], check=True, capture_output=True)
+    (certificate,) = parse_certificates(cert.read_bytes())
+    assert certificate.common_name == "ca"
+
+    now = datetime.now(UTC)
+    issuer = x509.load_pem_x509_certificate(cert.read_bytes()).subject
+    revoked = x509.RevokedCertificateBuilder(certificate.serial[1], now).build()
+    builder = x509.CertificateRevocationListBuilder(issuer, now, now, [], [revoked])
+    revocations = builder.sign(load_pem_private_key(key.read_bytes(), None), None)
+    assert parse_revoked(revocations.public_bytes(Encoding.PEM)) == {certificate.serial}

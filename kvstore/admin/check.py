@@ -210,6 +210,7 @@ def check_log(data_dir: Path) -> CheckResult:
     try:
         with open_verified_log(data_dir) as (connection, meta):
             count, last_sequence = connection.execute("SELECT count(*), max(sequence) FROM records").fetchone()
+            _check_writable(connection, data_dir)
     except (AdminError, StorageError) as error:
         return CheckResult(name="acceptor log", ok=False, detail=str(error))
     identity = meta.identity
@@ -219,6 +220,18 @@ def check_log(data_dir: Path) -> CheckResult:
         detail=f"node {identity.node_id}, {count} records up to {last_sequence or meta.truncated_prefix.sequence}, "
         f"slots from {meta.truncated_prefix.first_slot}: checksums, hash chain and high-water mark verified",
     )
+
+
+def _check_writable(copy: sqlite3.Connection, data_dir: Path) -> None:
+    """Raise `AdminError` if a damaged header makes SQLite treat the log as read-only, which only a write reveals."""
+    try:
+        copy.executescript("BEGIN; PRAGMA user_version = 0; ROLLBACK")
+    except sqlite3.OperationalError as error:
+        if error.sqlite_errorcode == sqlite3.SQLITE_READONLY:
+            raise AdminError(
+                f"the SQLite header of {data_dir / 'acceptor.db'} is damaged, so a node cannot write to the file; "
+                "replace the node, or see docs/operate/recover.md#quorum-loss if it has no working peers"
+            ) from error
 
 
 def _is_freshly_restored(data_dir: Path) -> bool:

@@ -1,6 +1,7 @@
 """`kv-admin check` passes a directory only if a node can start on it as it is."""
 
 import json
+import shutil
 from contextlib import closing
 from pathlib import Path
 
@@ -12,7 +13,7 @@ from kvstore.api.auth.root_reset import schedule_root_password_reset
 from kvstore.cli import admin
 from kvstore.state.database.connection import open_state
 from kvstore.state.store import Store
-from tests.acceptor_log.helpers import flip_bit
+from tests.acceptor_log.helpers import flip_bit, open_sqlite_acceptor_log
 from tests.releases import make_fixture
 
 pytestmark = pytest.mark.slow
@@ -71,3 +72,16 @@ def test_pending_reset_of_the_root_password_is_shown(files: Path) -> None:
     reset = files / "data/reset-root-password"
     reset.write_text(reset.read_text().partition(" ")[2])
     assert rows() == before | {"root password": False}
+
+
+@pytest.mark.parametrize("offset", range(16, 24))
+def test_log_header_that_stops_a_node_fails(files: Path, offset: int) -> None:
+    passes = []
+    for bit in range(8):
+        directory = shutil.copytree(files / "data", files / f"bit {bit}")
+        flip_bit(directory / "acceptor.db", offset, bit)
+        passes.append(check_log(directory).ok)
+        if passes[-1]:
+            with closing(open_sqlite_acceptor_log(directory, node_id=1)) as log:
+                assert log.sequence > 0
+    assert not all(passes)

@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvproto/callers.proto\x12\x12kvstore.callers.v1\"\x13\n\x11\x43\x61llerListRequest\"`\n\x12\x43\x61llerListResponse\x12\x30\n\x07\x63\x61llers\x18\x01 \x03(\x0b\x32\x1f.kvstore.callers.v1.CallerUsage\x12\x18\n\x10memory_max_bytes\x18\x02 \x01(\x04\"\x99\x01\n\x0b\x43\x61llerUsage\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\x13\n\x0b\x63onnections\x18\x03 \x01(\x04\x12\x0e\n\x06used_s\x18\x04 \x01(\x01\x12\x10\n\x08waited_s\x18\x05 \x01(\x01\x12\x12\n\nheld_bytes\x18\x06 \x01(\x04\x12\x10\n\x08\x63ut_offs\x18\x07 \x01(\x04\x12\x11\n\tis_slowed\x18\x08 \x01(\x08\x32\x66\n\x07\x43\x61llers\x12[\n\nCallerList\x12%.kvstore.callers.v1.CallerListRequest\x1a&.kvstore.callers.v1.CallerListResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15kvproto/callers.proto\x12\x12kvstore.callers.v1\"\x13\n\x11\x43\x61llerListRequest\"`\n\x12\x43\x61llerListResponse\x12\x30\n\x07\x63\x61llers\x18\x01 \x03(\x0b\x32\x1f.kvstore.callers.v1.CallerUsage\x12\x18\n\x10memory_max_bytes\x18\x02 \x01(\x04\"\xa9\x01\n\x0b\x43\x61llerUsage\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0c\n\x04kind\x18\x02 \x01(\t\x12\x13\n\x0b\x63onnections\x18\x03 \x01(\x04\x12\x0e\n\x06used_s\x18\x04 \x01(\x01\x12\x10\n\x08waited_s\x18\x05 \x01(\x01\x12\x12\n\nheld_bytes\x18\x06 \x01(\x04\x12\x10\n\x08\x63ut_offs\x18\x07 \x01(\x04\x12\x11\n\tis_slowed\x18\x08 \x01(\x08\x12\x0e\n\x06number\x18\t \x01(\x04\x32\x66\n\x07\x43\x61llers\x12[\n\nCallerList\x12%.kvstore.callers.v1.CallerListRequest\x1a&.kvstore.callers.v1.CallerListResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -36,7 +36,7 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CALLERLISTRESPONSE']._serialized_start=66
   _globals['_CALLERLISTRESPONSE']._serialized_end=162
   _globals['_CALLERUSAGE']._serialized_start=165
-  _globals['_CALLERUSAGE']._serialized_end=318
-  _globals['_CALLERS']._serialized_start=320
-  _globals['_CALLERS']._serialized_end=422
+  _globals['_CALLERUSAGE']._serialized_end=334
+  _globals['_CALLERS']._serialized_start=336
+  _globals['_CALLERS']._serialized_end=438
 # @@protoc_insertion_point(module_scope)

@@ -18,7 +18,7 @@ class CallerListResponse(_message.Message):
     def __init__(self, callers: _Optional[_Iterable[_Union[CallerUsage, _Mapping]]] = ..., memory_max_bytes: _Optional[int] = ...) -> None: ...
 
 class CallerUsage(_message.Message):
-    __slots__ = ("name", "kind", "connections", "used_s", "waited_s", "held_bytes", "cut_offs", "is_slowed")
+    __slots__ = ("name", "kind", "connections", "used_s", "waited_s", "held_bytes", "cut_offs", "is_slowed", "number")
     NAME_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     CONNECTIONS_FIELD_NUMBER: _ClassVar[int]
@@ -27,6 +27,7 @@ class CallerUsage(_message.Message):
     HELD_BYTES_FIELD_NUMBER: _ClassVar[int]
     CUT_OFFS_FIELD_NUMBER: _ClassVar[int]
     IS_SLOWED_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
     name: str
     kind: str
     connections: int
@@ -35,4 +36,5 @@ class CallerUsage(_message.Message):
     held_bytes: int
     cut_offs: int
     is_slowed: bool
-    def __init__(self, name: _Optional[str] = ..., kind: _Optional[str] = ..., connections: _Optional[int] = ..., used_s: _Optional[float] = ..., waited_s: _Optional[float] = ..., held_bytes: _Optional[int] = ..., cut_offs: _Optional[int] = ..., is_slowed: bool = ...) -> None: ...
+    number: int
+    def __init__(self, name: _Optional[str] = ..., kind: _Optional[str] = ..., connections: _Optional[int] = ..., used_s: _Optional[float] = ..., waited_s: _Optional[float] = ..., held_bytes: _Optional[int] = ..., cut_offs: _Optional[int] = ..., is_slowed: bool = ..., number: _Optional[int] = ...) -> None: ...

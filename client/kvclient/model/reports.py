@@ -47,6 +47,7 @@ class CallerUsage:
         held_bytes: Memory that the node now holds for the caller.
         cut_offs: The number of the caller's connections that were closed to free memory.
         is_slowed: Whether the caller has had to wait in the last few seconds.
+        number: The number that stands for a user in the metrics, as in the label `#3`. It is 0 for other callers.
     """
 
     name: str
@@ -57,6 +58,7 @@ class CallerUsage:
     held_bytes: int
     cut_offs: int
     is_slowed: bool
+    number: int = 0
 
 
 @dataclass(frozen=True, slots=True)

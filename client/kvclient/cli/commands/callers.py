@@ -28,7 +28,8 @@ def callers(settings: Settings, *, sort: str, seconds: float) -> None:
 
     The column "time" is the share of the node's time that the caller used during the measurement. "waiting" is the
     share of the measurement during which the caller's work had to wait for its turn. "cut off" is the number of the
-    caller's connections that the node has closed to free memory.
+    caller's connections that the node has closed to free memory. "label" is the number that stands for a user in the
+    metrics, which hide the names of users.
 
     Needs the root role. Exits with 3 if an endpoint fails.
 

@@ -47,7 +47,18 @@ HASH_COLUMNS = ("endpoint", "hash", "revision", "compacted")
 _HASH_FIELDS = ("endpoint", "hash", "revision", "compact_revision")
 QUOTA_COLUMNS = ("prefix", "full", "used", "limit", "live", "history", "keys", "key limit")
 _QUOTA_FIELDS = ("used_bytes", "bytes_max", "live_bytes", "history_bytes", "keys", "keys_max")
-CALLER_COLUMNS = ("endpoint", "caller", "kind", "connections", "time", "memory", "waiting", "slowed", "cut off")
+CALLER_COLUMNS = (
+    "endpoint",
+    "caller",
+    "kind",
+    "connections",
+    "time",
+    "memory",
+    "waiting",
+    "slowed",
+    "cut off",
+    "label",
+)
 # "lag" is the number of log entries (slots) by which a member is behind the leader.
 MEMBER_COLUMNS = ("id", "name", "role", "reachable", "lag", "peers", "clients", "release")
 
@@ -354,6 +365,7 @@ def _caller_row(endpoint: str, caller: dict[str, Any]) -> list[str]:
         f"{caller['wait_share']:.1%}",
         "yes" if caller["is_slowed"] else "no",
         str(caller["cut_offs"]),
+        f"#{caller['number']}" if caller["number"] else "-",
     ]
 
 

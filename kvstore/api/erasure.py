@@ -33,7 +33,6 @@ from kvstore.api.errors import ApiError
 from kvstore.api.method import Context
 from kvstore.api.pipeline.write_path import WritePath
 from kvstore.paxos.types import AcceptorId, Slot, node_id_of
-from kvstore.replica.membership.changes import ListMembers
 from kvstore.replica.messages import EraseFiles, EraseFilesReply
 from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
 from kvstore.state.errors import Compacted
@@ -110,7 +109,7 @@ class ErasureService(Service):
         await self._waits.wait_for_read_index(context)
         if revision < 1:
             raise ApiError(Code.INVALID_ARGUMENT, f"kvstore: the revision must be at least 1, not {revision}")
-        await self._require_cluster_version(context)
+        self._require_cluster_version()
         await self._compact(revision, context)
         await self._erase_responses(context)
 
@@ -137,17 +136,14 @@ class ErasureService(Service):
             raise self._unfinished(revision, dict.fromkeys(newcomers, "has joined the cluster meanwhile"))
         return EraseResponse()
 
-    async def _require_cluster_version(self, context: Context) -> None:
+    def _require_cluster_version(self) -> None:
         version = self._backend.cluster_version()
         if version >= _CLUSTER_VERSION:
             return
-        listing = await self._with_deadline(self._backend.change_members(ListMembers()), context)
-        outdated = [member.acceptor_id for member in listing.progress if 0 < member.version < _CLUSTER_VERSION]
-        upgrade = f"upgrade node {' and node '.join(map(self._describe, outdated))}, then " if outdated else ""
         raise ApiError(
             Code.FAILED_PRECONDITION,
             f"kvstore: erasing needs cluster version {_CLUSTER_VERSION}, and the cluster has version {version}, so "
-            f"nothing was compacted; {upgrade}run `kv-client finalize-upgrade`",
+            "nothing was compacted; run `kv-client finalize-upgrade`",
         )
 
     async def _compact(self, revision: int, context: Context) -> None:

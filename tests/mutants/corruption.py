@@ -65,8 +65,13 @@ MUTANTS: Final = (
     ),
     Mutant(
         "takes an overtaken handshake for a rollback",
-        Edit(LogHandshaker.verify, "0 if is_same_process else ", ""),
-        test="tests/peers/transport/test_timelines.py::test_only_another_process_can_have_lost_records",
+        Edit(PeerTransport._handle_rejection, "<= self._handshaker.reported_sequence(peer)", "<= 0"),
+        test="tests/peers/transport/test_timelines.py::test_overtaken_handshake_does_not_reset_the_log",
+    ),
+    Mutant(
+        "accepts a machine that was reverted with its memory",
+        Edit(LogHandshaker.verify, "return replace(rejection, is_unconfirmed=True)", "return None"),
+        test="tests/sim/engine/test_corruption.py::test_machine_that_is_reverted_with_its_memory_is_rejected[False]",
     ),
     Mutant(
         "skips record checksums",
@@ -109,12 +114,12 @@ MUTANTS: Final = (
     ),
     Mutant(
         "lets new records hide that its log was rolled back",
-        Edit(LogHandshaker.create, "if to in self._accepted_by else", "if True else"),
+        Edit(LogHandshaker.create, "self.reported_sequence(to)", "self._log.sequence"),
         test="tests/sim/engine/test_corruption.py::test_new_records_do_not_hide_a_directory_rollback",
     ),
     Mutant(
         "never tells a peer that its log has grown",
-        Edit(PeerTransport._on_link_up, "self._handshaker.on_accepted_by(peer)", "pass"),
+        Edit(PeerTransport._start_link, "self._handshaker.refresh(", "self._handshaker.create("),
         test="tests/peers/transport/test_timelines.py::test_peer_learns_of_new_records_once_it_has_accepted_the_node",
     ),
 )

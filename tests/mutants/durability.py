@@ -85,7 +85,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "tells its peers of records that are not synced",
-        Edit(LogHandshaker.create, "self._log.sequence", "self._log._index.sequence"),
+        Edit(LogHandshaker.refresh, "self._log.sequence", "self._log._index.sequence"),
         test="tests/sim/test_slow_disks.py::test_power_loss_during_a_stall_is_not_taken_for_a_rollback",
     ),
     Mutant(

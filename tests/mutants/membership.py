@@ -14,7 +14,6 @@ from kvstore.acceptor_log.opening import build_reset_meta
 from kvstore.paxos.configurations import ConfigurationSchedule
 from kvstore.paxos.leader import LeaderState
 from kvstore.paxos.proposer import Proposer
-from kvstore.peers.bootstrap.handshaker import LogHandshaker
 from kvstore.peers.bootstrap.join import Joiner, check_newcomer
 from kvstore.peers.transport.confirmation import Confirmations
 from kvstore.peers.transport.handshake import verify_handshake
@@ -166,11 +165,6 @@ MUTANTS: Final = (
         "believes a member that copies have added",
         Edit(Confirmations._is_confirmed, "claimed.get(member, address) != address", "False"),
         test=f"{_COPIES}::test_member_that_copies_have_added_among_themselves_is_not_believed",
-    ),
-    Mutant(
-        "forgets the log sequence of a call that it turned away",
-        Edit(LogHandshaker._first_log_sequence, "return first.log_sequence", "return handshake.log_sequence"),
-        test=f"{_COPIES}::test_reverted_node_is_judged_by_its_first_handshake_although_that_was_turned_away",
     ),
     # Refusals
     Mutant(

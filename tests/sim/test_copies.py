@@ -118,18 +118,6 @@ def test_member_that_copies_have_added_among_themselves_is_not_believed() -> Non
     assert world.machines[1].process.accept_handshake(newcomer).is_unconfirmed
 
 
-def test_reverted_node_is_judged_by_its_first_handshake_although_that_was_turned_away() -> None:
-    """It accepts the leader's calls from then on, and their records raise its log sequence."""
-    world = world_with_spares()
-    listener = world.machines[1].process
-    handshake = handshake_of_copy(world)
-    seen = 100
-    listener.log.record_peer_log_sequence(handshake.acceptor_id, log_sequence=seen)
-    assert listener.accept_handshake(replace(handshake, log_sequence=seen - 1)).is_unconfirmed
-    listener.confirmations.on_answer(handshake.acceptor_id, handshake.start_id)
-    assert listener.accept_handshake(replace(handshake, log_sequence=seen + 1)).log_sequence_seen == seen
-
-
 @pytest.mark.parametrize("is_original_down", [False, True])
 def test_node_that_cannot_be_called_back_replaces_no_member_at_another_address(is_original_down: bool) -> None:
     world = world_with_spares()

@@ -2,7 +2,7 @@
 
 A node cannot tell that its whole data directory was restored from an old copy, but its peers can. A handshake carries
 the sender's storage id, incarnation and log sequence. Peers remember the highest numbers that they have seen, and
-reject lower ones.
+reject lower ones. That also reveals a virtual machine that was reverted together with its memory.
 """
 
 from dataclasses import replace
@@ -45,11 +45,8 @@ class LogHandshaker:
         self._log = log
         self._store = store
         self._log_sequence_at_start = log.sequence
-        self._accepted_by: set[AcceptorId] = set()
+        self._reported_sequences: dict[AcceptorId, int] = {}  # the log sequence in the latest refresh for each peer
         self._last_accepted: dict[AcceptorId, Handshake] = {}
-        # For each member, the first handshake of the latest process that has claimed to be that member. The handshake
-        # is stored even if it was rejected (see `_first_log_sequence`).
-        self._first_of_process: dict[AcceptorId, Handshake] = {}
         self._address = address
         self._release = release
         self._clock = clock
@@ -69,10 +66,11 @@ class LogHandshaker:
         return self._store.timeline.last_run if self._store else None
 
     def create(self, to: AcceptorId, channel: Channel = Channel.CONSENSUS) -> Handshake:
-        """Return this node's handshake for the peer `to`. `channel` says what the connection will carry.
+        """Return the handshake that opens a stream to the peer `to`. `channel` says what the stream will carry.
 
-        Until that peer has accepted a handshake, the log sequence is the one with which this process started. The
-        records that an old copy of the log has gained since then would otherwise hide the records that it lacks.
+        Its log sequence is the last one that `refresh` has reported to that peer, or else the one with which this
+        process started. The records that an old copy of the log has gained since then would otherwise hide the records
+        that it lacks.
         """
         return Handshake(
             cluster_id=self.cluster.cluster_id,
@@ -80,7 +78,7 @@ class LogHandshaker:
             storage_id=self._log.identity.storage_id,
             incarnation=self._log.identity.incarnation,
             configuration=self.cluster.configuration,
-            log_sequence=self._log.sequence if to in self._accepted_by else self._log_sequence_at_start,
+            log_sequence=self.reported_sequence(to),
             to_acceptor_id=to,
             channel=channel,
             address=self._address,
@@ -90,9 +88,14 @@ class LogHandshaker:
             timeline=self._timeline(),
         )
 
-    def on_accepted_by(self, peer: AcceptorId) -> None:
-        """Note that `peer` has accepted a handshake of this process."""
-        self._accepted_by.add(peer)
+    def refresh(self, to: AcceptorId, channel: Channel = Channel.CONSENSUS) -> Handshake:
+        """Return a handshake with the current log sequence, for a stream that the peer `to` has accepted."""
+        self._reported_sequences[to] = self._log.sequence
+        return self.create(to, channel)
+
+    def reported_sequence(self, peer: AcceptorId) -> int:
+        """Return the highest log sequence that `peer` can remember for this node, unless the log has lost records."""
+        return self._reported_sequences.get(peer, self._log_sequence_at_start)
 
     def _timeline(self) -> TimelineTail:
         return self._store.timeline.tail() if self._store else TimelineTail()
@@ -102,38 +105,22 @@ class LogHandshaker:
 
         `configuration` is the newest configuration that this node knows.
         """
-        # The check of the log sequence detects a log that was restored from an old copy. Skip it if this node has
-        # accepted a handshake from the same process before. A running process never loses records, so a lower log
-        # sequence from that process only means that its handshakes arrived out of order.
         last = self._last_accepted.get(handshake.acceptor_id)
-        is_same_process = last is not None and last.start_id != 0 and handshake.start_id == last.start_id
         context = HandshakeContext(
             acceptor_id=self._log.acceptor_id,
             cluster_id=self.cluster.cluster_id,
             configuration=configuration,
             incarnation_seen=last.incarnation if last else 0,
-            log_sequence_seen=0 if is_same_process else self._log.peer_log_sequence(handshake.acceptor_id),
+            log_sequence_seen=self._log.peer_log_sequence(handshake.acceptor_id),
             diverged_slot=self.find_divergence(handshake.timeline),
             timeline=self._timeline(),
         )
-        return verify_handshake(replace(handshake, log_sequence=self._first_log_sequence(handshake)), context)
-
-    def _first_log_sequence(self, handshake: Handshake) -> int:
-        """Return the log sequence in the first handshake of the process that sent `handshake`.
-
-        A log that was restored from an old copy is recognized by its low log sequence. But a process's first handshake
-        is usually rejected for another reason: this node has not yet confirmed that the process is not a clone (see
-        `kvstore.peers.transport.confirmation`). Before the process tries again, it may append new records to its log.
-        Version 1.0 reports these records in its later handshakes, where they could hide the restore, so `verify` checks
-        the number from the first handshake.
-        """
-        peer = handshake.acceptor_id
-        first = self._first_of_process.get(peer)
-        if first is not None and first.start_id == handshake.start_id != 0:
-            return first.log_sequence
-        if peer in self.cluster.configuration.storage_ids:
-            self._first_of_process[peer] = handshake
-        return handshake.log_sequence
+        rejection = verify_handshake(handshake, context)
+        if rejection and rejection.log_sequence_seen and last and last.start_id == handshake.start_id != 0:
+            # Either the process was reverted with its memory, or a refresh on its other stream has overtaken this
+            # handshake. Only the process can tell which, so the rejection must not make it reset its log unchecked.
+            return replace(rejection, is_unconfirmed=True)
+        return rejection
 
     def record_accepted_handshake(self, handshake: Handshake) -> None:
         """Remember a peer's incarnation and log sequence, so that `verify` rejects lower ones from now on."""

@@ -292,12 +292,8 @@ class ClusterBootstrap:
             self._smaller_cluster = {difference: self.peers[node_id]}
             self._note(difference)
         elif reply.error:
-            reason = reply.error
-            # An older peer reports first that this node has another release, but an outsider's release is irrelevant.
-            if is_outsider and reply.node_id != self.node_id:
-                reason = _describe_non_member(self.node_id, self._storage_id, identity)
             self.outcome = BootstrapFailure(
-                reason, needs_replacement=is_outsider and bool(listed_storage_id), cluster_exists=is_outsider
+                reply.error, needs_replacement=is_outsider and bool(listed_storage_id), cluster_exists=is_outsider
             )
         elif derive_cluster_id(storage_ids) != reply.cluster_id:
             self._fail(

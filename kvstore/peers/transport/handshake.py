@@ -47,7 +47,7 @@ class Handshake:
 
     Attributes:
         configuration: The newest decided configuration that the dialer knows.
-        log_sequence: The sequence number of the dialer's last durable log record.
+        log_sequence: The sequence number of a durable record in the dialer's log. In a refresh, it is the last one.
         address: The dialer's advertised peer address.
         start_id: A random number that identifies this start of the dialer, or 0 if unknown.
         time_ms: Unix time on the dialer's clock, or 0 if unknown.
@@ -103,7 +103,8 @@ class HandshakeRejection:
     the listener sends its `timeline` along with either number, and the dialer compares the timelines again.
 
     `is_unconfirmed` means that the listener has not yet reached the dialing process at the member's listed address, so
-    the dialer could be a clone. See `confirmation.py`.
+    the dialer could be a clone. See `confirmation.py`. Together with `log_sequence_seen`, it means that the listener
+    cannot tell whether the dialer has lost records or its handshake was merely overtaken by a later one.
     """
 
     # A message for the operator. It includes the expected and the actual values, because this message is all that the
@@ -138,10 +139,13 @@ class Handshaker(Protocol):
         """
 
     def create(self, to: AcceptorId, channel: Channel) -> Handshake:
-        """Return this node's handshake for the peer `to`."""
+        """Return the handshake that opens a stream to the peer `to`."""
 
-    def on_accepted_by(self, peer: AcceptorId) -> None:
-        """Note that `peer` has accepted a handshake of this process."""
+    def refresh(self, to: AcceptorId, channel: Channel) -> Handshake:
+        """Return a handshake with the current log sequence, for a stream that the peer `to` has accepted."""
+
+    def reported_sequence(self, peer: AcceptorId) -> int:
+        """Return the highest log sequence that `peer` can remember for this node, unless the log has lost records."""
 
     def verify(self, handshake: Handshake, configuration: ClusterConfiguration) -> HandshakeRejection | None:
         """Return why a peer's handshake is rejected, or None. This does not record the handshake as accepted."""

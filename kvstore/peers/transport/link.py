@@ -228,6 +228,7 @@ class PeerLink:
     Args:
         make_handshake: Returns this node's handshake. It must report only durable state. Otherwise a crash could look
             to the peer like a restore from an old copy.
+        make_refresh: Like `make_handshake`, for the later handshakes of a stream that the peer has accepted.
         on_answer: Called when the peer replies to the handshake, even with a rejection. The arguments are the peer and
             the start id from the reply. It is called before `on_up` or `on_rejected`. It is not called if the reply
             comes from a different node or cluster.
@@ -251,6 +252,7 @@ class PeerLink:
         address: str,
         channel: Channel,
         make_handshake: Callable[[], Handshake],
+        make_refresh: Callable[[], Handshake],
         queue: OutboundQueue,
         rng: Random,
         on_answer: Callable[[AcceptorId, int], None],
@@ -264,6 +266,7 @@ class PeerLink:
         self.channel = channel
         self._log_fields = {"peer": node_id_of(peer), "address": address, "channel": channel.value}
         self._make_handshake = make_handshake
+        self._make_refresh = make_refresh
         self.queue = queue
         self._rng = rng
         self._on_answer = on_answer
@@ -449,7 +452,8 @@ class PeerLink:
         if reply.acceptor_id == self.peer and not reply.cluster_id:
             self._on_answer(self.peer, reply.start_id)
         if rejection is not None:
-            return None if rejection.is_unconfirmed else self._handle_rejection(rejection)
+            is_only_unconfirmed = rejection.is_unconfirmed and not rejection.is_about_history
+            return None if is_only_unconfirmed else self._handle_rejection(rejection)
 
         if reply.acceptor_id != self.peer:
             expected_id = node_id_of(self.peer)
@@ -506,7 +510,7 @@ class PeerLink:
         now = time.monotonic()
         if now - stream.refreshed_at >= _HANDSHAKE_REFRESH_INTERVAL_S:
             previous = stream.handshake
-            stream.handshake = self._make_handshake()
+            stream.handshake = self._make_refresh()
             stream.refreshed_at = now
             if stream.handshake != previous:
                 refresh = handshake_to_wire(stream.handshake)

@@ -248,9 +248,9 @@ class PeerListener:
         # Unlike `Link`, this call skips `_confirm`, the check that the caller is not a clone of a member. That check
         # needs the caller to answer this node's handshake. But the caller may need the snapshot in order to start, and
         # then it does not answer handshakes yet. Skipping the check is safe, because this call only reads, so a clone
-        # could change nothing with it.
+        # could change nothing with it. Neither could a caller whose log sequence is in doubt.
         rejection = self._check_handshake(handshake, reply.connection.certificate)
-        if rejection is not None:
+        if rejection is not None and not rejection.is_unconfirmed:
             raise CallRejected(Code.PERMISSION_DENIED, rejection.reason)
         # Lift the limits that apply to unknown callers.
         reply.connection.account.exempt()
@@ -270,10 +270,10 @@ class PeerListener:
         # even if its certificate no longer matches the member's address.
         #
         # This order is safe, because `_verify` only returns a verdict. This node acts on the verdict in two cases: it
-        # accepts the caller, or it records that the caller has diverged. In both cases, the certificate is checked
-        # first.
+        # serves the caller, as `_snapshot` does even for an unconfirmed one, or it records that the caller has
+        # diverged. In both cases, the certificate is checked first.
         rejection = self._verify(handshake)
-        would_have_effect = rejection is None or rejection.diverged_slot is not None
+        would_have_effect = rejection is None or rejection.is_unconfirmed or rejection.diverged_slot is not None
         if certificate is not None and would_have_effect:
             rejection = self._certificate_checker.check_handshake(certificate, handshake) or rejection
         return rejection

@@ -368,6 +368,7 @@ class PeerTransport:
             address=self.address_of(peer),
             channel=channel,
             make_handshake=lambda: self._handshaker.create(peer, channel),
+            make_refresh=lambda: self._handshaker.refresh(peer, channel),
             queue=OutboundQueue(channel, messages_max=_QUEUE_MESSAGES_MAX, bytes_max=_QUEUE_BYTES_MAX),
             rng=self._rng,
             on_answer=self._confirmations.on_answer,
@@ -381,7 +382,6 @@ class PeerTransport:
     def _on_link_up(self, peer: AcceptorId, channel: Channel) -> None:
         if peer in self._links and self._links[peer][channel].address == self._configuration.addresses[peer]:
             self._address_overrides.pop(node_id_of(peer), None)
-        self._handshaker.on_accepted_by(peer)
         self._is_in_same_cluster[peer] = True
         self._link_state.opened(peer, Direction.OUTBOUND, channel)
 
@@ -399,6 +399,8 @@ class PeerTransport:
             # nodes that share the peer's history have no quorum either.
             self._handle_divergence(peer, slot)
             return
+        if 0 < rejection.log_sequence_seen <= self._handshaker.reported_sequence(peer):
+            return  # a refresh on the other channel has overtaken the handshake, and the next dial will succeed
 
         logger.warning("handshake rejected by peer", extra={"peer": node_id_of(peer), "reason": rejection.reason})
         if rejection.configuration is not None and not rejection.cluster_id:

@@ -617,11 +617,10 @@ class Machine:
         handshaker = self.process.handshaker
         rejection = listener.process.accept_handshake(handshaker.create(member))
         if rejection is None:
-            handshaker.on_accepted_by(member)
             # A real link refreshes its handshake with the first frame.
-            listener.process.handshaker.record_accepted_handshake(handshaker.create(member))
+            listener.process.handshaker.record_accepted_handshake(handshaker.refresh(member))
             return True
-        if rejection.is_unconfirmed:
+        if rejection.is_unconfirmed and not rejection.is_about_history:
             listener.has_unknown_caller = True
             return False
         if rejection.diverged_slot is not None:
@@ -633,7 +632,7 @@ class Machine:
         # A handshake reports the number of the node's last log record (`log_sequence`) and its number of starts
         # (`incarnation`). If the peer has seen a higher value of either number, the rejection includes that value. This
         # node's disk must then be an old copy.
-        if rejection.log_sequence_seen or rejection.incarnation_seen:
+        if rejection.log_sequence_seen > handshaker.reported_sequence(member) or rejection.incarnation_seen:
             self.kill(f"handshake rejected by node {listener.id}")
             self.disk.rollback_reason = rejection.reason
             self.start()

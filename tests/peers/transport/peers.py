@@ -191,6 +191,7 @@ async def running_link(
         address=address,
         channel=channel,
         make_handshake=lambda: dialer.handshake,
+        make_refresh=lambda: dialer.handshake,
         queue=OutboundQueue(channel, messages_max=messages_max, bytes_max=bytes_max),
         rng=Random(7),
         on_answer=lambda _acceptor_id, _start_id: None,

@@ -4,10 +4,11 @@ import contextlib
 from collections.abc import AsyncIterator
 from dataclasses import replace
 from random import Random
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from kvproto.command_pb2 import CommandBatch
+from kvproto.paxos_pb2 import SnapshotRequest
 
 from kvstore.acceptor_log import MemoryAcceptorLog, MemoryDisk
 from kvstore.acceptor_log.types import ClusterInfo
@@ -17,6 +18,7 @@ from kvstore.paxos.messages import Envelope, PreVote
 from kvstore.peers.bootstrap.handshaker import LogHandshaker
 from kvstore.peers.transport import link
 from kvstore.peers.transport.connector import Connector
+from kvstore.peers.transport.handshake import Channel, Handshake
 from kvstore.peers.transport.identity import PeerCertificateChecker
 from kvstore.peers.transport.transport import PeerHandler, PeerTransport
 from tests.state.helpers import apply_batches, new_store
@@ -97,17 +99,57 @@ async def test_idle_nodes_compare_on_a_timer() -> None:
 
 async def test_peer_learns_of_new_records_once_it_has_accepted_the_node() -> None:
     async with connected_peers() as (one, two):
-        one.log.append(LogWrite(WriteId(1), (PromiseRecord(Ballot(1, 1)),)))
+        append_record(one)
         await until(lambda: two.log.peer_log_sequence(1) == 1)
         assert one.handshaker.create(3).log_sequence == 0
 
 
-async def test_only_another_process_can_have_lost_records() -> None:
+def append_record(peer: Peer) -> None:
+    number = peer.log.sequence + 1
+    peer.log.append(LogWrite(WriteId(number), (PromiseRecord(Ballot(number, 1)),)))
+
+
+async def test_overtaken_handshake_does_not_reset_the_log(monkeypatch) -> None:
+    monkeypatch.setattr(link, "_HANDSHAKE_REFRESH_INTERVAL_S", 0.0)
     async with connected_peers() as (one, two):
-        delayed = one.handshaker.create(2)
-        two.handshaker.record_accepted_handshake(replace(delayed, log_sequence=9))
-        assert two.handshaker.verify(delayed, delayed.configuration) is None
-        assert two.handshaker.verify(replace(delayed, start_id=5), delayed.configuration).log_sequence_seen == 9
+        create = one.handshaker.create
+        delayed = [create(2, Channel.BULK)]
+        append_record(one)
+        one.transport.send([Envelope(2, PreVote(1))])
+        await until(lambda: two.log.peer_log_sequence(1) == 1)
+        # A dialer of the previous release resets its log for any other kind of rejection.
+        assert two.handshaker.verify(delayed[0], delayed[0].configuration).is_unconfirmed
+
+        def create_late(to: int, channel: Channel) -> Handshake:
+            return delayed.pop() if delayed and channel is Channel.BULK else create(to, channel)
+
+        monkeypatch.setattr(one.handshaker, "create", create_late)
+        two.transport._listener.disconnect(1)
+        await until(lambda: not delayed and all(each.is_up for each in one.transport.links))
+        one.events.on_log_rollback.assert_not_called()
+
+
+@pytest.mark.parametrize("new_records", [0, 3])
+async def test_process_that_was_reverted_with_its_memory_resets_its_log(monkeypatch, new_records: int) -> None:
+    monkeypatch.setattr(link, "_HANDSHAKE_REFRESH_INTERVAL_S", 1000.0)
+    async with connected_peers() as (one, two):
+        two.handshaker.record_accepted_handshake(replace(one.handshaker.create(2), log_sequence=2))
+        for _ in range(new_records):
+            append_record(one)
+        two.transport._listener.disconnect(1)
+        await until(lambda: one.events.on_log_rollback.called)
+
+
+async def test_overtaken_request_for_a_snapshot_is_served() -> None:
+    async def open_snapshot(_request: object) -> AsyncIterator[bytes]:
+        yield b"state"
+
+    async with connected_peers() as (one, two):
+        two.events.open_snapshot = open_snapshot
+        two.handshaker.record_accepted_handshake(replace(one.handshaker.create(2), log_sequence=2))
+        on_chunk = AsyncMock()
+        await one.transport.fetch_snapshot(2, SnapshotRequest(), on_chunk)
+        assert on_chunk.called
 
 
 @pytest.mark.parametrize("seen", [{"log_sequence": 9}, {"incarnation": 9}], ids=str)

@@ -48,6 +48,8 @@ async def dial_fake_peer(reply: pb.HandshakeReply, *, nodes: int = 2, accepted_f
     handshaker = Mock(
         acceptor_id=DIALER_ID,
         create=lambda _peer, channel: make_handshake(channel=channel, log_sequence=7),
+        refresh=lambda _peer, channel: make_handshake(channel=channel, log_sequence=7),
+        reported_sequence=lambda _peer: 7,
         find_divergence=lambda _timeline: None,
     )
     handler = Mock(

@@ -128,3 +128,39 @@ def test_new_records_do_not_hide_a_directory_rollback() -> None:
     world.heal()
     assert world.run_until(lambda: bool(resets), within_s=1.0)
     assert_recovers(world, follower)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("catches_up", [False, True])
+def test_machine_that_is_reverted_with_its_memory_is_rejected(catches_up: bool) -> None:
+    """A restart from the old log stands in for the revert. The process gets back its earlier start id."""
+    world = start_world()
+    leader = wait_for_election(world)
+    follower = any_follower(world)
+    machine = world.machines[follower]
+    peers = [n for n in world.machine_ids if n != follower]
+    resets = collect_events(world, LogReset)
+    world.crash(follower)
+    world.restart(follower)  # the simulated disk copies the log at each start
+    start_id = machine.process.handshaker.start_id
+    for number in range(40):
+        write(world, leader, b"k", b"%d" % number)
+    for peer in peers:  # a new connection tells the peer the current log sequence
+        world.network.break_connection(follower, peer, detected_after_s=0.0)
+    world.network.reconnect()
+    wait_until_caught_up(world)
+    known = min(world.machines[peer].process.log.peer_log_sequence(follower) for peer in peers)
+
+    world.crash(follower)
+    assert machine.disk.corrupt(partial(LogFiles.roll_back_directory, last_record_known_to_peers=known), Random(0))
+    world.isolate(follower)
+    world.restart(follower)
+    machine.process.handshaker.start_id = start_id
+    transfer = Transfer(Ballot(sys.maxsize, follower))  # makes the node campaign, and thus log a promise
+    while catches_up and machine.process.log.sequence <= known:
+        machine.run_on_replica(lambda replica, now: replica.receive(follower, transfer, now))
+        world.run_for(3 * world.config.election_timeout_s)
+    world.heal()
+    assert world.run_until(lambda: bool(resets), within_s=1.0)
+    assert "log sequence" in resets[0].reason
+    assert_recovers(world, follower)

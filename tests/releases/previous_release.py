@@ -1,16 +1,16 @@
-"""The previous release, whose newest cluster version is 14. Its source comes from this repository's history."""
+"""The previous release, whose newest cluster version is 15. Its source comes from this repository's history."""
 
 import subprocess
 import sys
 from pathlib import Path
 
-COMMIT = "36a602042ce10dfb12fb0494e75e8d43ba27920d"
-VERSION = 14
+COMMIT = "b9e93033d9f7af76e282d22f409c0e8eeaf63df4"
+VERSION = 15
 
 
 def check_out(directory: Path) -> dict[str, str]:
     """Write the release into `directory`, and return the environment variables that make Python use it."""
-    command = ["git", "archive", COMMIT, "kvstore", "client/kvclient", "protos/kvproto"]
+    command = ["git", "archive", COMMIT, "kvstore", "client/kvclient", "client/kvcommon", "protos/kvproto"]
     archive = subprocess.run(command, cwd=Path(__file__).parents[2], capture_output=True, check=False)
     assert archive.returncode == 0, f"the clone lacks {COMMIT}; run `git fetch --unshallow`: {archive.stderr.decode()}"
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)

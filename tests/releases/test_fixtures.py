@@ -4,7 +4,9 @@ import json
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 from kvclient import Client, Compacted, PermissionDenied
+from kvclient.cli.program import main as kv_client
 
 import kvstore
 from kvstore.admin.check import check_backup
@@ -104,6 +106,22 @@ def test_directory_that_was_never_started(files, node, name):
 def test_embedded_store(files):
     with kvstore.open(files / "embedded", timeout=WAIT_S) as client:
         assert client.get("app/color").value == b"blue"
+
+
+@pytest.mark.parametrize("fixture", [path for path in FIXTURES if name_of(path) == "1.0"], ids=name_of)
+def test_data_of_the_first_cluster_version_gets_quotas_once_it_is_finalized(files, node):
+    def run(*arguments):
+        login = ["--endpoints", node.client_address, "--user", f"root:{PASSWORD}", "--timeout", str(WAIT_S)]
+        return CliRunner().invoke(kv_client, [*login, *arguments])
+
+    (files / "data").rename(node.directory)
+    start(node)
+    set_quota = ("quota", "set", "team/", "--bytes", "10000")
+    refused = run(*set_quota)
+    assert (refused.exit_code != 0, "finalize-upgrade" in refused.output) == (True, True), refused.output
+    assert [run("finalize-upgrade").exit_code, run(*set_quota).exit_code] == [0, 0]
+    node.stop()
+    start_and_check(node, revision=9, has_odd_name=True)
 
 
 def test_backup(files, node):

@@ -1,6 +1,5 @@
-"""Real processes of `previous_release` work with those of this release, until the upgrade is finalized."""
+"""Real processes of `previous_release` work with those of this release, which has the same cluster version."""
 
-import subprocess
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -10,7 +9,6 @@ from click.testing import CliRunner, Result
 from kvclient import Client, QuotaExceeded
 from kvclient.cli.program import main as kv_client
 
-from kvstore.system.versions import LATEST_CLUSTER_VERSION
 from tests.e2e.clusters import kv_admin
 from tests.e2e.nodes import Node, peer_list, unstarted_nodes
 from tests.embedded.test_open import nodes_of
@@ -22,8 +20,6 @@ from tests.waiting import WAIT_S, block_until
 pytestmark = [pytest.mark.e2e, pytest.mark.slow, pytest.mark.long, pytest.mark.needs("git")]
 
 NEW: dict[str, str] = {}  # the environment variables that select this release
-TOO_OLD = f"supports version {VERSION}, but the cluster is at version {LATEST_CLUSTER_VERSION}"
-TOO_NEW = "the state database has format 12"  # which it has while there are quotas
 SET_QUOTA = ("quota", "set", "team/", "--bytes", "10000")
 
 
@@ -48,14 +44,6 @@ def run_client(endpoints: str, *arguments: str) -> Result:
 
 def run_admin(release: dict[str, str], *arguments: object) -> str:
     return run_python(release, "-m", "kvstore.cli.admin", *arguments)
-
-
-def refusal_of(release: dict[str, str], capfd, *arguments: object) -> str:
-    """Run a module that must fail, and return its error output."""
-    capfd.readouterr()
-    with pytest.raises(subprocess.CalledProcessError):
-        run_python(release, "-m", *arguments)
-    return capfd.readouterr().err
 
 
 def found(release: dict[str, str], *members: Node, flags: tuple[str, ...] = ()) -> None:
@@ -89,7 +77,7 @@ def restored_history(release: dict[str, str], source: Path, node: Node, *options
     return history
 
 
-def test_up_back_up_again_and_finalized_under_writes(nodes, old, tmp_path, capfd):
+def test_up_back_and_up_again_under_writes(nodes, old, tmp_path):
     *members, spare = nodes
     endpoints, archive = endpoints_of(*members), tmp_path / "archive"
     run = partial(run_client, endpoints)
@@ -100,13 +88,6 @@ def test_up_back_up_again_and_finalized_under_writes(nodes, old, tmp_path, capfd
             before = client.put(f"team/{node.directory.name}", "restarted").revision
             block_until(lambda before=before: client.get("count").mod_revision > before)
             assert lock.is_held
-
-    def refuse_previous_release(node: Node) -> str:
-        node.stop()
-        output = node.restart(**old).wait_exit(status=2)
-        node.restart().wait_voting()
-        assert not list(node.directory.glob("*.damaged*"))
-        return output
 
     def save(release: dict[str, str], name: str) -> list[tuple]:
         run_admin(release, "backup", endpoints, tmp_path / name)
@@ -123,67 +104,40 @@ def test_up_back_up_again_and_finalized_under_writes(nodes, old, tmp_path, capfd
             assert restored_history(NEW, source, spare) == history
 
         roll(NEW, *members[:2])
-        refused = run("finalize-upgrade")
-        assert (refused.exit_code, "upgrade these nodes: 3" in refused.output) == (3, True)
-        for node in members:
-            refused = run_client(node.client_address, *SET_QUOTA)
-            assert (refused.exit_code != 0, "finalize-upgrade" in refused.output) == (True, True), refused.output
-        roll(NEW, members[2])
-        block_until(lambda: "once you trust" in run("member", "list").stdout)
-        history = save(NEW, "pending.db")
-        for source in (tmp_path / "pending.db", archive):
-            assert restored_history(old, source, spare) == history
-
-        roll(old, *members)
-        assert cluster_version(members[0]) == VERSION
-        run_admin(old, "archive", endpoints, archive, "--once")
-
-        roll(NEW, *members)
-        refused = run(*SET_QUOTA)
-        assert (refused.exit_code != 0, "finalize-upgrade" in refused.output) == (True, True), refused.output
-        last_pending = client.put("team/color", "blue").revision
-        pending_history = history_of(client)
-        assert run("finalize-upgrade").exit_code == 0
-        assert cluster_version(members[0]) == LATEST_CLUSTER_VERSION
-        assert TOO_OLD in refuse_previous_release(members[0])
         assert run(*SET_QUOTA).exit_code == 0
-
         client.put("team/fits", "x" * 5000)
         for node in members:
             with Client(node.client_address, timeout=WAIT_S) as direct, pytest.raises(QuotaExceeded):
                 direct.put("team/more", "x" * 5000)
-        assert "team/" in refusal_of(old, capfd, "kvclient.cli", "--endpoints", endpoints, "put", "team/a", "x" * 5000)
+            assert run_client(node.client_address, "health").exit_code == 0
+        assert run("quota", "remove", "team/").exit_code == 0
 
-        assert TOO_NEW in refuse_previous_release(members[1])
-        assert TOO_OLD in spare.join(node_id=4, via=members[1], **old).wait_exit(status=2)
-        spare.wipe()
+        roll(NEW, members[2])
+        assert run_python(old, "-m", "kvclient.cli", "--endpoints", endpoints, "get", "team/color").strip() == "green"
+        history = save(NEW, "new.db")
+        for source in (tmp_path / "new.db", archive):
+            assert restored_history(old, source, spare) == history
 
-        history = save(NEW, "finalized.db")
-        assert history[: len(pending_history)] == pending_history
+        roll(old, *members)
+        run_admin(old, "archive", endpoints, archive, "--once")
+        roll(NEW, *members)
         assert (lock.is_held, client.get(lock.key).create_revision) == (True, token)
         hashes = client.maintenance.hash_kv(history[-1][0])
         assert ([each.error for each in hashes], len({each.hash for each in hashes})) == ([None] * 3, 1)
-
-    needs_version = f"needs cluster version {LATEST_CLUSTER_VERSION}"
-    for source, reason in ((tmp_path / "finalized.db", TOO_NEW), (archive, needs_version)):
-        assert restored_history(NEW, source, spare) == history
-        assert reason in refusal_of(old, capfd, "kvstore.cli.admin", "restore", source, "--data-dir", spare.directory)
-    assert restored_history(old, archive, spare, "--to", last_pending) == pending_history
+        assert [cluster_version(node) for node in members] == [VERSION] * 3
+    # A node that had wrongly reset its log would have kept the old file.
+    assert not [file for node in members for file in node.directory.glob("*.damaged*")]
 
 
-def test_different_releases_found_no_cluster(nodes, old):
+def test_both_releases_found_a_cluster(nodes, old):
     members = nodes[:2]
-    members[0].start("--id", 1, "--peers", peer_list(*members), **old)
-    members[1].start("--id", 2, "--peers", peer_list(*members))
-    for node in members:
-        node.wait_for_output("run the same release on all nodes")
+    for node_id, (node, release) in enumerate(zip(members, (old, NEW), strict=True), 1):
+        node.start("--id", node_id, "--peers", peer_list(*members), **release)
 
-    members[0].restart().wait_voting()
-
-    assert [cluster_version(node.wait_voting()) for node in members] == [LATEST_CLUSTER_VERSION] * 2
+    assert [cluster_version(node.wait_voting()) for node in members] == [VERSION] * 2
 
 
-def test_both_releases_join_and_replace_members_until_the_upgrade_is_finalized(nodes, old):
+def test_both_releases_join_and_replace_members(nodes, old):
     *members, added = nodes
     found(old, *members, flags=("--auto-join",))
     members[0].put_test_key("kept")
@@ -218,7 +172,7 @@ def test_previous_release_restores_an_import(nodes, old, tmp_path):
 
 
 @pytest.mark.parametrize("ending", ["stopped", "killed", "restored"])
-def test_previous_release_leaves_a_directory_with_quotas_intact(nodes, old, tmp_path, ending):
+def test_previous_release_opens_a_directory_with_quotas(nodes, old, tmp_path, ending):
     node = nodes[0]
     found(NEW, node)
     assert run_client(node.client_address, *SET_QUOTA).exit_code == 0
@@ -230,26 +184,18 @@ def test_previous_release_leaves_a_directory_with_quotas_intact(nodes, old, tmp_
         node.wipe()
         kv_admin("restore", tmp_path / "backup.db", "--data-dir", node.directory)
 
-    refusal = node.restart(**old).wait_exit(status=2)
-
-    assert TOO_NEW in refusal or (ending == "killed" and TOO_OLD in refusal)  # only the log may have the quota
-    assert not list(node.directory.glob("*.damaged*"))
-    assert node.restart().wait_voting().get_test_key() == "kept"
+    assert node.restart(**old).wait_voting().get_test_key() == "kept"
     assert "team/" in run_client(node.client_address, "quota", "list").stdout
 
 
-def test_embedded_store_goes_back_only_if_it_was_told_to_hold(old, tmp_path, capfd):
+def test_embedded_store_goes_back(old, tmp_path):
     store = tmp_path / "store"
 
-    def increment(release: dict[str, str], *, hold: bool = False) -> int:
-        opened = f"kvstore.open({str(store)!r}, hold_cluster_version={hold}, timeout={WAIT_S})"
+    def increment(release: dict[str, str]) -> int:
+        opened = f"kvstore.open({str(store)!r}, timeout={WAIT_S})"
         try:
             return int(run_python(release, "-c", f"import kvstore; print({opened}.incr('count'))"))
         finally:
             block_until(lambda: not nodes_of(store))
 
-    assert [increment(old), increment(NEW, hold=True), increment(old), increment(NEW)] == [1, 2, 3, 4]
-    with pytest.raises(subprocess.CalledProcessError):
-        increment(old)
-    assert TOO_OLD in capfd.readouterr().err
-    assert increment(NEW) == 5
+    assert [increment(old), increment(NEW), increment(old)] == [1, 2, 3]

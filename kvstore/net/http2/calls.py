@@ -25,7 +25,7 @@ from kvstore.net.http2.frames import (
     strip_padding,
     window_update,
 )
-from kvstore.net.http2.headers import RequestHeaders, status_block
+from kvstore.net.http2.headers import HEADERS_TOO_LARGE, RequestHeaders, status_block
 from kvstore.net.http2.sender import Sender
 from kvstore.net.http2.stream import (
     MESSAGE_PREFIX_BYTES,
@@ -209,6 +209,14 @@ class Calls:
             self._half_close(stream_id, stream)
         elif self.starts_early(headers):
             self._emit_started(stream_id, stream)
+
+    def on_oversized_headers(self, flags: int, stream_id: int) -> None:
+        """Refuse a request whose headers were too large to read."""
+        stream = Stream(RequestHeaders("", is_grpc=False), self._sender.peer_settings.stream_window)
+        self.streams[stream_id] = stream
+        stream.half_closed = bool(flags & END_STREAM)
+        self._sender.end_http_response(stream_id, stream, HEADERS_TOO_LARGE)
+        self._remove(stream_id, stream)
 
     def on_trailers(self, flags: int, stream_id: int) -> None:
         """Handle a stream's second header block, whose content is ignored."""

@@ -14,7 +14,9 @@ be completed. Flow control therefore does not bound the connection's memory. The
 """
 
 from collections.abc import Callable, Hashable
-from typing import Final, NamedTuple
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final
 
 from kvstore.net.http2.calls import STREAMS_MAX, Calls
 from kvstore.net.http2.frames import (
@@ -43,7 +45,13 @@ from kvstore.net.http2.frames import (
     unpack_frame_header,
     window_update,
 )
-from kvstore.net.http2.headers import HEADER_LIST_BYTES_MAX, HeaderReader, RequestHeaders
+from kvstore.net.http2.headers import (
+    HEADER_LIST_BYTES_MAX,
+    HeaderReader,
+    HeaderSkipper,
+    HeadersTooLarge,
+    RequestHeaders,
+)
 from kvstore.net.http2.sender import Sender
 from kvstore.net.http2.stream import MESSAGE_PREFIX_BYTES, CallRejected, Event, Stream, UnaryCallReceived, make_event
 
@@ -56,16 +64,20 @@ UPLOAD_PROGRESS_BYTES: Final = 64 << 10
 # The highest possible stream id. A GOAWAY with this id lets all open calls continue (RFC 9113, section 6.8).
 _ANY_STREAM: Final = (2**31 - 1).to_bytes(4, "big")
 _RECEIVE_WINDOW_BYTES: Final = 16 << 20
+_HEADER_FLOOD_BYTES: Final = 16 << 20  # as in etcd, a header block of this size ends the connection
 _STREAM_BYTES: Final = 1024  # approximate memory of a call without its data
 _STREAM_ID_BYTES: Final = 100  # approximate memory of an entry in `Calls.closed_locally`
 
 
-class _PartialHeaders(NamedTuple):
-    """A header block that awaits CONTINUATION frames."""
+@dataclass(slots=True)
+class _PartialHeaders:
+    """A header block that awaits CONTINUATION frames. Once it is too large, `skipper` takes the place of `data`."""
 
     stream_id: int
     flags: int
     data: bytearray
+    size_bytes: int = 0
+    skipper: HeaderSkipper | None = None
 
 
 class ServerConnection:
@@ -166,7 +178,7 @@ class ServerConnection:
         if self.closed:
             return
         self.closed = True
-        self._take_partial_headers()
+        self._partial_headers = None
         for stream_id in list(self.calls.streams):
             self.calls.cancel(stream_id)
         last_stream_id = self.calls.last_stream_id.to_bytes(4, "big")
@@ -236,8 +248,8 @@ class ServerConnection:
         size = len(self._unparsed) + self._header_reader.cache_bytes + self.calls.buffered_bytes
         size += _STREAM_BYTES * len(self.calls.streams)
         size += _STREAM_ID_BYTES * len(self.calls.closed_locally)
-        if self._partial_headers is not None:
-            size += len(self._partial_headers.data)
+        if (partial := self._partial_headers) is not None:
+            size += len(partial.skipper.incomplete_field if partial.skipper else partial.data)
         if self._sender.parts or self._sender.blocked_bytes:
             size += self.unsent_response_bytes
         return size
@@ -356,39 +368,51 @@ class ServerConnection:
             self._buffer_header_fragment(block)
 
     def _on_continuation(self, flags: int, stream_id: int, payload: bytes) -> None:
-        assert self._partial_headers is not None
-        expected, headers_flags, _ = self._partial_headers
-        if stream_id != expected:
-            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"CONTINUATION on stream {stream_id}, not {expected}")
+        partial = self._partial_headers
+        assert partial is not None
+        if stream_id != partial.stream_id:
+            text = f"CONTINUATION on stream {stream_id}, not {partial.stream_id}"
+            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, text)
         self._buffer_header_fragment(payload)
         if flags & END_HEADERS:
-            self._on_header_block(headers_flags, stream_id, self._take_partial_headers())
+            self._partial_headers = None
+            if partial.skipper:
+                partial.skipper.finish()
+            self._on_header_block(partial.flags, stream_id, None if partial.skipper else bytes(partial.data))
 
     def _buffer_header_fragment(self, part: bytes) -> None:
-        assert self._partial_headers is not None
-        block = self._partial_headers.data
-        block += part
-        if len(block) > HEADER_LIST_BYTES_MAX:
-            raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, f"headers exceed {HEADER_LIST_BYTES_MAX} bytes")
+        partial = self._partial_headers
+        assert partial is not None
+        partial.data += part
+        partial.size_bytes += len(part)
+        if partial.size_bytes > _HEADER_FLOOD_BYTES:
+            raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, f"headers exceed {_HEADER_FLOOD_BYTES} bytes")
+        if partial.size_bytes > HEADER_LIST_BYTES_MAX:
+            partial.skipper = partial.skipper or HeaderSkipper(self._header_reader)
+            partial.skipper.feed(bytes(partial.data))
+            partial.data.clear()
 
-    def _take_partial_headers(self) -> bytes:
-        """Return the buffered header block, if any, and forget it."""
-        if self._partial_headers is None:
-            return b""
-        block = bytes(self._partial_headers.data)
-        self._partial_headers = None
-        return block
+    def _on_header_block(self, flags: int, stream_id: int, block: bytes | None) -> None:
+        """Handle headers or trailers. `block` is None if it was too large, and has been skipped.
 
-    def _on_header_block(self, flags: int, stream_id: int, block: bytes) -> None:
-        """Handle headers or trailers. Every block must be decoded to keep the HPACK table in sync."""
+        Every other block must be decoded to keep the HPACK table in sync.
+        """
         if stream_id <= self.calls.last_stream_id:
-            self._header_reader.decode(block)  # unlike `read`, this does not parse the fields as request headers
+            with suppress(HeadersTooLarge):  # unlike `read`, `decode` does not parse the fields as request headers
+                self._header_reader.decode(block or b"")
             self.calls.on_trailers(flags, stream_id)
             return
         if not stream_id & 1:
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, f"client used even stream id {stream_id}")
         self.calls.last_stream_id = stream_id
-        self.calls.on_headers(flags, stream_id, self._header_reader.read(block))
+        try:
+            headers = None if block is None else self._header_reader.read(block)
+        except HeadersTooLarge:
+            headers = None
+        if headers is None:
+            self.calls.on_oversized_headers(flags, stream_id)
+        else:
+            self.calls.on_headers(flags, stream_id, headers)
 
     def _on_priority(self, _flags: int, stream_id: int, payload: bytes) -> None:
         if not stream_id:

@@ -4,6 +4,7 @@ The arguments of `frame` are type, flags, stream id and payload.
 """
 
 import pytest
+from hpack import Encoder, NeverIndexedHeaderTuple
 
 from kvstore.net.http2.frames import (
     CONTINUATION,
@@ -77,9 +78,10 @@ def test_commas_in_a_binary_header_do_not_multiply_its_metadata():
 
 def test_continuation_size_is_limited():
     connection = established_connection()
-    connection.receive(frame(HEADERS, 0, 1, header_block()))
-    for _ in range(HEADER_LIST_BYTES_MAX // 16_000 + 1):
+    connection.receive(frame(HEADERS, 0, 1, b"\0\1a\x7f\xff\xff\xff\x7f"))  # begins a value of 256 MiB
+    for _ in range(1100):
         connection.receive(frame(CONTINUATION, 0, 1, bytes(16_000)))
+        assert connection.held_bytes <= HEADER_LIST_BYTES_MAX
     assert ends_with_enhance_your_calm(connection.take_output())
 
 
@@ -88,8 +90,47 @@ def test_hpack_bomb_is_rejected():
     connection = established_connection()
     # Add the field "a" with a 4,000-byte value to HPACK's dynamic table. Each byte 0xbe refers to that entry.
     bomb = b"\x40\x01a\x7f\xa1\x1e" + b"x" * 4000 + b"\xbe" * 12_000
-    connection.receive(frame(HEADERS, END_HEADERS, 1, bomb))
-    assert ends_with_enhance_your_calm(connection.take_output())
+    assert connection.receive(frame(HEADERS, END_HEADERS, 1, bomb)) == []
+    assert b"431" in connection.take_output()
+    assert connection.held_bytes < 1000
+
+
+@pytest.mark.parametrize("huffman", [False, True])
+@pytest.mark.parametrize("frame_bytes", [1001, 16_384])
+@pytest.mark.parametrize(
+    "fields",
+    [
+        pytest.param([("large", "a" * 17_000)], id="value"),
+        pytest.param([("large", "a" * 40_000), ("after", "b")], id="larger value"),
+        pytest.param([("a" * 40_000, "b" * 20_000), ("after", "b")], id="name"),
+        pytest.param([NeverIndexedHeaderTuple("user-agent", "a" * 40_000)], id="not indexed"),
+        pytest.param([(f"name{number}", "a" * 100) for number in range(300)], id="many fields"),
+        pytest.param([("same", "a" * 1000)] * 20 + [("after", "b")], id="references"),
+    ],
+)
+def test_oversized_headers_end_only_their_own_call(fields, frame_bytes, huffman):
+    connection = established_connection()
+    encoder = Encoder()
+
+    def call(stream_id: int, *extra: tuple[str, str]) -> list:
+        block = encoder.encode([*REQUEST_HEADERS, *extra], huffman=huffman)
+        starts = range(0, len(block), frame_bytes)
+        events = []
+        for start in starts:
+            flags = END_HEADERS if start == starts[-1] else 0
+            part = block[start : start + frame_bytes]
+            events += connection.receive(frame(CONTINUATION if start else HEADERS, flags, stream_id, part))
+        return events + connection.receive(frame(DATA, END_STREAM, stream_id, grpc_message(b"a")))
+
+    assert len(call(1, ("before", "a"))) == 1
+    encoder.header_table_size = 4000
+    assert call(3, *fields) == []
+    assert b"431" in connection.take_output()
+    metadata = (("after", "b"), ("name299", "a" * 100), ("before", "a"))
+    for stream_id in (5, 7):
+        (received,) = call(stream_id, *metadata)
+        assert received.headers.metadata == metadata
+    assert list(connection.calls.streams) == [1, 5, 7]
 
 
 @pytest.mark.parametrize(

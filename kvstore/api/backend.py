@@ -71,6 +71,8 @@ class NodeStatus:
     """The retransmission timeout for a round trip from the leader to a quorum; 0 until it is measured."""
     step_aside_reason: str = ""
     """Why the node has stepped aside (for example, its disk is full), or empty if it has not."""
+    is_quorum_stalled: bool = False
+    """Whether the cluster cannot commit writes, because too many disks have stalled. Reads may still work."""
 
 
 class Listeners:

@@ -45,6 +45,17 @@ class TimedOut(ApiError):
         super().__init__(Code.UNAVAILABLE, "etcdserver: request timed out")
 
 
+class QuorumStalled(ApiError):
+    """The cluster cannot commit writes, because the disks of too many voters have stalled."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            Code.UNAVAILABLE,
+            "kvstore: writes cannot be committed, because the disks of too many nodes have stalled; "
+            "kv-admin doctor names those nodes",
+        )
+
+
 class NoLeader(ApiError):
     """The call requires a leader, and the node knows no leader.
 

@@ -39,7 +39,15 @@ from kvproto.status import Code
 
 from kvstore.api.backend import Backend
 from kvstore.api.base import Service, fill_header
-from kvstore.api.errors import STEPPED_ASIDE_TAG, ApiError, BadLeaderTransferee, NoLeader, SnapshotFailed, TimedOut
+from kvstore.api.errors import (
+    STEPPED_ASIDE_TAG,
+    ApiError,
+    BadLeaderTransferee,
+    NoLeader,
+    QuorumStalled,
+    SnapshotFailed,
+    TimedOut,
+)
 from kvstore.api.log_readers import LogReaders
 from kvstore.api.method import Context
 from kvstore.api.pacing import run_in_slices
@@ -156,6 +164,9 @@ class MaintenanceService(Service):
         # Serve a listing as a read. `etcdctl endpoint health` lists the alarms each time it runs, so a listing that
         # went through the log would make every health check add a log entry.
         await self._waits.wait_for_read_index(context)
+        # A read needs no disk. But etcd's listing fails if the log cannot be written, and health checks rely on that.
+        if self._backend.status().is_quorum_stalled:
+            raise QuorumStalled
         response = AlarmResponse(header=self._header())
         for alarm in self._backend.store.alarms.all():
             matches_member = request.memberID in (0, alarm.memberID)

@@ -189,7 +189,7 @@ class HeartbeatReply(_message.Message):
     def __init__(self, ballot: _Optional[_Union[Ballot, _Mapping]] = ..., heartbeat_number: _Optional[int] = ..., sent_at: _Optional[float] = ..., decided_end: _Optional[int] = ..., context: _Optional[bytes] = ..., is_syncing: bool = ...) -> None: ...
 
 class MemberState(_message.Message):
-    __slots__ = ("durable_epoch", "version", "priority", "lacks_healthy_quorum", "finalizes_upgrades", "impairments", "sync_ms", "has_watches")
+    __slots__ = ("durable_epoch", "version", "priority", "lacks_healthy_quorum", "finalizes_upgrades", "impairments", "sync_ms", "has_watches", "is_quorum_stalled")
     DURABLE_EPOCH_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
@@ -198,6 +198,7 @@ class MemberState(_message.Message):
     IMPAIRMENTS_FIELD_NUMBER: _ClassVar[int]
     SYNC_MS_FIELD_NUMBER: _ClassVar[int]
     HAS_WATCHES_FIELD_NUMBER: _ClassVar[int]
+    IS_QUORUM_STALLED_FIELD_NUMBER: _ClassVar[int]
     durable_epoch: int
     version: int
     priority: int
@@ -206,7 +207,8 @@ class MemberState(_message.Message):
     impairments: _containers.RepeatedScalarFieldContainer[int]
     sync_ms: int
     has_watches: bool
-    def __init__(self, durable_epoch: _Optional[int] = ..., version: _Optional[int] = ..., priority: _Optional[int] = ..., lacks_healthy_quorum: bool = ..., finalizes_upgrades: bool = ..., impairments: _Optional[_Iterable[int]] = ..., sync_ms: _Optional[int] = ..., has_watches: bool = ...) -> None: ...
+    is_quorum_stalled: bool
+    def __init__(self, durable_epoch: _Optional[int] = ..., version: _Optional[int] = ..., priority: _Optional[int] = ..., lacks_healthy_quorum: bool = ..., finalizes_upgrades: bool = ..., impairments: _Optional[_Iterable[int]] = ..., sync_ms: _Optional[int] = ..., has_watches: bool = ..., is_quorum_stalled: bool = ...) -> None: ...
 
 class Receiving(_message.Message):
     __slots__ = ()

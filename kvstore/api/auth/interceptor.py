@@ -10,7 +10,7 @@ permissions are checked a second time against the state that the request reads o
 When a node has just started, its state may lack recent changes, even an `auth enable`. The state may even be older than
 the state that the node served before it restarted. So, as in etcd, calls wait here until the node has caught up with
 the leader for the first time (the rule *Fail closed* in docs/internals/protocol.md). The only calls that do not wait
-are public methods, `Status`, the node's own probes, and a `MemberList` call from a peer.
+are public methods, `Status`, the node's liveness probes, and a `MemberList` call from a peer.
 
 While authentication is off, a caller with `Caller.needs_auth` is denied everything but the member list.
 
@@ -251,7 +251,12 @@ class AuthInterceptor(Service):
 
     async def _enforce_policy(self, method: Method, policy: Policy, context: Context) -> None:
         """Set the context's principal, and raise `ApiError` unless it satisfies the policy."""
-        if policy is Policy.PUBLIC or context.principal == INTERNAL_PRINCIPAL:  # the node's own calls
+        if policy is Policy.PUBLIC:
+            return
+        if context.principal == INTERNAL_PRINCIPAL:  # the node's own calls
+            # A readiness probe sets `fails_fast`, to get the error that a client would get.
+            if context.fails_fast and not self._backend.has_caught_up:
+                await self._wait_until_caught_up(method, context)
             return
         # Recognize a peer by its certificate. A caller counts as a peer if its certificate allows server use and
         # contains a host or node id, as a node's peer certificate does.

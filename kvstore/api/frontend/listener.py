@@ -221,7 +221,7 @@ class Frontend:
         self.add_methods(methods)
 
         metrics = metrics or CollectorRegistry()
-        probes = Probes(dispatcher.find, metrics)
+        probes = Probes(dispatcher, metrics)
         self._connections = _Connections()
         metrics.register(FrontendMetrics(dispatcher, lambda: self.connections))
 

@@ -193,6 +193,11 @@ class Health:
         return judge(MemberState.decode(self._leader_context).impairments).votes
 
     @property
+    def is_quorum_stalled(self) -> bool:
+        """Whether the latest leader reports that it cannot decide anything, because too many disks have stalled."""
+        return MemberState.decode(self._leader_context).is_quorum_stalled
+
+    @property
     def is_cluster_stopping(self) -> bool:
         """Whether the leader reports both that it is stopping and that no healthy quorum remains."""
         if self._paxos.leader is None:  # a successor may be about to take over
@@ -242,7 +247,11 @@ class Health:
         impairments = tuple(sorted(self._reasons))
         publish(paxos, impairments=impairments, sync_ms=self._sync_ms)
         if progress is not None:
-            publish(paxos, lacks_healthy_quorum=not self._has_healthy_quorum(progress, now))
+            publish(
+                paxos,
+                lacks_healthy_quorum=not self._has_healthy_quorum(progress, now),
+                is_quorum_stalled=self._lacks_quorum_of_working_disks(progress, now),
+            )
             self._leader_context = paxos.context
         self._update_status(impairments, now)
 
@@ -252,6 +261,16 @@ class Health:
         # A new leader has yet to hear from some voters. Assume that they are healthy.
         unknown = [member for member in progress.alive if member not in progress.reports]
         return is_joint_quorum(self._paxos, healthy + unknown)
+
+    def _lacks_quorum_of_working_disks(self, progress: ClusterProgress, now: float) -> bool:
+        stalled = {
+            member
+            for member, report in progress.reports.items()
+            if not _judge_without_retiring(MemberState.decode(report.context).impairments).votes
+        }
+        unknown = [member for member in progress.alive if member not in progress.reports]
+        working = {*live_verdicts(progress, now), *unknown} - stalled
+        return bool(stalled) and not is_joint_quorum(self._paxos, working)
 
     def _update_status(self, impairments: tuple[Impairment, ...], now: float) -> None:
         """Decide whether this node steps aside, and which calls it serves.

@@ -51,6 +51,8 @@ class MemberState(NamedTuple):
         finalizes_upgrades: Whether the member lets the leader raise the cluster version without a request.
         sync_ms: How long the last sync of the member's log took.
         has_watches: Whether anyone watches on the member (see `kvstore.replica.watching`).
+        is_quorum_stalled: Whether so many disks have stalled that nothing can be decided. Nodes use only the value that
+            the leader reports.
     """
 
     durable_epoch: int = 0
@@ -61,6 +63,7 @@ class MemberState(NamedTuple):
     finalizes_upgrades: bool = False
     sync_ms: int = 0
     has_watches: bool = False
+    is_quorum_stalled: bool = False
 
     @staticmethod
     @lru_cache(maxsize=16)  # a member's heartbeats mostly repeat the same context
@@ -83,6 +86,7 @@ class MemberState(NamedTuple):
             message.finalizes_upgrades,
             message.sync_ms,
             message.has_watches,
+            message.is_quorum_stalled,
         )
 
 

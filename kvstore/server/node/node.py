@@ -162,6 +162,7 @@ class Node(ClientRequests):
             election_grace_s=max(0.0, self._election_grace_s - leaderless_s),
             round_trip_timeout_s=self.replica.round_trip_timeout_s,
             step_aside_reason=self.health.reason if self.health.has_stepped_aside else "",
+            is_quorum_stalled=self.replica.health.is_quorum_stalled,
         )
 
     def configuration(self) -> ClusterConfiguration:

@@ -129,4 +129,7 @@ async def test_status_and_probes_answer_without_a_quorum():
         assert await node.outcome("", "Status") != "ok"
         statuses = {path: (await node.http("", "GET", f"/{path}"))[0] for path in (*PUBLIC_PATHS, "ui/")}
         assert statuses == {"health": 503, "readyz": 503, "livez": 200, "version": 200, "metrics": 200, "ui/": 200}
+        for path, status in (("/readyz", 503), ("/livez", 200)):
+            assert (await node.http("", "GET", f"{path}/serializable_read"))[0] == status
+        assert (await node.http("", "GET", "/health?serializable=true"))[0] == 200
         assert await node.channel.unary_unary("/grpc.health.v1.Health/Check")(b"")

@@ -104,7 +104,7 @@ class _Socket(asyncio.Transport):
 
 class _Client:
     def __init__(self, dispatcher: Dispatcher, scheduler: Scheduler) -> None:
-        self.server = GrpcConnection(Gateway(dispatcher, Probes(dispatcher.find, CollectorRegistry())), lambda: None)
+        self.server = GrpcConnection(Gateway(dispatcher, Probes(dispatcher, CollectorRegistry())), lambda: None)
         self._account = scheduler.open(scheduler.pool("client port"), "127.0.0.1")
         self._socket = _Socket()
         self._transport = ScheduledTransport(self._account, self.server, ("127.0.0.1", 1))

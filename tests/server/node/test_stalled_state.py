@@ -1,18 +1,18 @@
 """What the clients of a whole server see while a checkpoint keeps it from applying."""
 
 import asyncio
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, closing, suppress
+from collections.abc import AsyncIterator, Awaitable
+from contextlib import ExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
 
 import pytest
-from kvclient import AsyncClient, Unavailable
+from kvclient import AsyncClient, KvError, Unavailable
 from kvclient._connection.session import in_flight
 from kvclient.errors import FailedPrecondition
 
 from kvstore.state.store import Phase
 from tests.virtual.cluster import VirtualCluster
-from tests.virtual.disk import STATE
+from tests.virtual.disk import LOG, STATE
 from tests.virtual.faulty import FaultyCluster
 from tests.waiting import WAIT_S, until
 
@@ -181,3 +181,47 @@ async def test_leadership_is_not_moved_to_a_stalled_node(virtual_cluster: Virtua
         with pytest.raises(FailedPrecondition, match="bad leader transferee"):
             await cluster.client(leader).maintenance.move_leader(stalled)
     assert cluster.leader == leader
+
+
+async def probe(cluster: VirtualCluster, node_id: int, path: str) -> bool:
+    reader, writer = await asyncio.open_connection(*cluster.endpoint(node_id).split(":"))
+    with closing(writer):
+        writer.write(f"GET {path} HTTP/1.0\r\n\r\n".encode())
+        return b" 200 " in await reader.readline()
+
+
+async def succeeds(call: Awaitable[object]) -> bool:
+    with suppress(KvError):
+        await call
+        return True
+    return False
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    ("nodes", "stalled", "files"),
+    [(3, "all", ()), (3, "all", (LOG,)), (3, "followers", ()), (3, "one follower", (LOG,)), (1, "all", ())],
+)
+async def test_health_checks_fail_while_stalled_disks_stop_writes(
+    tmp_path: Path, nodes: int, stalled: str, files: tuple[str, ...]
+) -> None:
+    """`kv-client health` and `etcdctl endpoint health` list the alarms."""
+    async with FaultyCluster(tmp_path, nodes=nodes) as cluster:
+        victims = {"all": cluster.node_ids, "followers": cluster.followers, "one follower": cluster.followers[:1]}
+        client = cluster.client()
+        await client.put("key", "before")
+        with ExitStack() as stalls:
+            for node_id in victims[stalled]:
+                stalls.enter_context(cluster.stalled(node_id, *files))
+            can_write = await succeeds(client.put("key", "during", timeout=20))
+            assert can_write == (stalled == "one follower")
+            await asyncio.sleep(3)
+            for node_id in cluster.node_ids:
+                direct = cluster.client(node_id, timeout=2)
+                assert await probe(cluster, node_id, "/health") == can_write
+                assert await succeeds(direct.maintenance.alarms()) == can_write
+                can_read = await succeeds(direct.get("key", serializable=True))
+                assert await probe(cluster, node_id, "/readyz/serializable_read") == can_read
+                assert await probe(cluster, node_id, "/livez")
+        await client.put("key", "after", timeout=20)
+        assert await client.maintenance.alarms(timeout=20) == ()

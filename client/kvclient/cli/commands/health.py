@@ -22,13 +22,14 @@ _REQUEST_TIMEOUT_MIN_S: Final = 1.0  # for a repeated check, so that the last on
 def health(settings: Settings) -> None:
     """Check that the cluster serves reads and writes.
 
-    Succeeds as soon as any endpoint answers with the confirmation of a quorum, and no alarm stops writes. Until then,
-    it keeps trying for the time of --timeout. Nodes that are down do not matter while the others are a quorum; to see
-    them, use status.
+    Succeeds as soon as any endpoint answers with the confirmation of a quorum, and neither an alarm nor stalled disks
+    stop writes. Until then, it keeps trying for the time of --timeout. Nodes that are down do not matter while the
+    others are a quorum; to see them, use status.
 
     The check writes nothing. With access control, it needs the login of any user, but no permissions.
 
-    Exits with 1 if an alarm stops writes. Exits with 3 if there is no quorum, no endpoint answers, or the login fails.
+    Exits with 1 if an alarm stops writes. Exits with 3 if there is no quorum with working disks, no endpoint answers,
+    or the login fails.
 
     \b
     Examples:
@@ -57,7 +58,7 @@ def _wait_until_healthy(client: Client, timeout_s: float) -> tuple[Sequence[Alar
     """Return the alarms, and why they still stop writes after `timeout_s`, or None if they do not."""
     deadline = monotonic() + timeout_s
     while True:
-        # Listing the alarms is a linearizable read, so an answer proves that there is a quorum. The client retries it.
+        # A node lists the alarms only while a quorum can commit writes. The client retries the call.
         alarms = client.maintenance.alarms(timeout=timeout_s)
         problem = _find_problem(client, alarms)
         if problem is None or monotonic() + _POLL_INTERVAL_S > deadline:

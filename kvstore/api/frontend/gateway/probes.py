@@ -15,13 +15,14 @@ from typing import Any, Final
 from urllib.parse import parse_qs
 
 from google.protobuf.message import Message
-from kvproto.etcd.rpc_pb2 import MemberListRequest, RangeRequest, StatusRequest
+from kvproto.etcd.rpc_pb2 import AlarmRequest, MemberListRequest, RangeRequest, StatusRequest
 from kvproto.methods import PATHS
 from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
 
-from kvstore.api import ApiError, Context, Method
-from kvstore.api.errors import STEPPED_ASIDE, STEPPED_ASIDE_TAG, NoLeader, NotReady, Quarantined
+from kvstore.api import ApiError, Context
+from kvstore.api.errors import STEPPED_ASIDE, STEPPED_ASIDE_TAG, NoLeader, NotReady, Quarantined, QuorumStalled
+from kvstore.api.frontend.admission import Dispatcher
 from kvstore.api.frontend.gateway.messages import JSON, TEXT, HttpRequest, HttpResponse
 from kvstore.api.maintenance import ETCD_API_VERSION
 from kvstore.state.auth.access_control import INTERNAL_PRINCIPAL
@@ -48,18 +49,18 @@ class Probes:
     """Serves the GET endpoints.
 
     Args:
-        find_method: Returns the method that currently serves a gRPC path.
+        dispatcher: Has the methods that currently serve clients.
         metrics: Contents of `/metrics`.
     """
 
-    def __init__(self, find_method: Callable[[str], Method | None], metrics: CollectorRegistry) -> None:
-        self._find_method = find_method
+    def __init__(self, dispatcher: Dispatcher, metrics: CollectorRegistry) -> None:
+        self._dispatcher = dispatcher
         self._metrics = metrics
         self._checks: dict[str, dict[str, _Check]] = {
             "livez": {"serializable_read": self._check_alive},
             "readyz": {
                 "data_corruption": self._check_not_corrupt,
-                "serializable_read": partial(self._check_read, serializable=True),
+                "serializable_read": self._check_clients_can_read,
                 "linearizable_read": partial(self._check_read, serializable=False),
                 "non_learner": self._check_not_learner,
                 "not_stepped_aside": self._check_not_stepped_aside,
@@ -105,7 +106,9 @@ class Probes:
             if not serializable:
                 await self._check_not_stepped_aside()
             await self._check_read(serializable=serializable)
-        except _CheckFailed as error:
+            if not serializable:
+                await self._call("Maintenance/Alarm", AlarmRequest())  # fails if writes cannot be committed
+        except (_CheckFailed, QuorumStalled) as error:
             return str(error)
         except NoLeader:
             return "RAFT NO LEADER"
@@ -120,6 +123,13 @@ class Probes:
             # The node is starting, or is verifying or repairing its data. Report it as alive, or it would be restarted
             # before it has finished.
             return
+
+    async def _check_clients_can_read(self) -> None:
+        """Fail while the node refuses the serializable reads of clients, although it may be able to read."""
+        request = RangeRequest(key=b"health", keys_only=True, serializable=True)
+        await self._call("KV/Range", request, ("kvstore-fail-fast", "true"))  # see `AuthInterceptor._enforce_policy`
+        if self._dispatcher.refuses_grpc:
+            raise _CheckFailed("this node has stepped aside, and refuses all gRPC calls")
 
     async def _check_read(self, *, serializable: bool) -> None:
         if not serializable:
@@ -155,12 +165,12 @@ class Probes:
     async def _status(self) -> Any:
         return await self._call("Maintenance/Status", StatusRequest())
 
-    async def _call(self, name: str, request: Message) -> Any:
-        method = self._find_method(PATHS[name])
+    async def _call(self, name: str, request: Message, *metadata: tuple[str, str]) -> Any:
+        method = self._dispatcher.find(PATHS[name])
         assert method is not None, f"{name} is not served"
         assert method.handler is not None, f"{name} is not unary"
         # INTERNAL_PRINCIPAL is the node's own identity, which passes every permission check.
-        return await method.handler(request, Context(timeout_s=_PROBE_TIMEOUT_S, principal=INTERNAL_PRINCIPAL))
+        return await method.handler(request, Context(_PROBE_TIMEOUT_S, metadata, principal=INTERNAL_PRINCIPAL))
 
 
 async def _run_checks(checks: Mapping[str, _Check], *, verbose: bool) -> HttpResponse:

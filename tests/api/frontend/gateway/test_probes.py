@@ -99,3 +99,10 @@ async def test_options_does_not_hide_a_failed_check():
     async with serve() as server:
         raise_alarm(server, "NOSPACE", 1)
         assert (await http_request(server, "OPTIONS", "/health"))[0] == 503
+
+
+async def test_node_that_refuses_grpc_is_alive_but_not_ready_for_serializable_reads():
+    async with serve() as server:
+        server.frontend.set_state(ServingState(refuses_grpc=True))
+        assert (await http_request(server, "GET", "/readyz/serializable_read"))[0] == 503
+        assert (await http_request(server, "GET", "/livez"))[0] == 200

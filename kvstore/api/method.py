@@ -39,9 +39,6 @@ starting, a Go client gets a different text for such an RPC, which makes it retr
 text depends on this list, so the list need not be complete.
 """
 
-FORWARDING_HEADERS: Final = frozenset({"forwarded", "x-forwarded-for", "x-real-ip"})
-"""The headers in which a proxy names the client for which it sends a request."""
-
 
 class Policy(Enum):
     """Who may call a method while authentication is enabled."""
@@ -71,9 +68,16 @@ class Caller(NamedTuple):
     # The client is served only while authentication is enabled. That is so if it connects from another host without a
     # certificate, to a node whose operator has not chosen to admit everyone.
     needs_auth: bool = False
+    # The client is served without a certificate only because it connects from the node's own host.
+    is_trusted_as_local: bool = False
     # As in etcd, the certificate is a login even for requests that a proxy has forwarded. That is so on a node whose
     # operator has chosen to admit everyone.
     may_lend_certificate: bool = False
+    is_forwarded: bool = False  # the call belongs to a client of the proxy that the other fields describe
+
+    def behind_proxy(self) -> "Caller":
+        """Return the caller of a request that this client has forwarded, and that may come from any host."""
+        return self._replace(needs_auth=self.needs_auth or self.is_trusted_as_local, is_forwarded=True)
 
 
 @dataclass(slots=True)
@@ -133,12 +137,10 @@ class Context:
         The certificate is no login if the call says that it belongs to someone else: to the client of a proxy, or to
         the user of a password. kvclient says the latter while it has no token, because authentication was off.
         """
-        if self.caller.common_name:
-            for key, value in self.metadata:
-                is_forwarded = key in FORWARDING_HEADERS and not self.caller.may_lend_certificate
-                if is_forwarded or (key == "kvstore-login" and value == "password"):
-                    return ""
-        return self.caller.common_name
+        caller = self.caller
+        if not caller.common_name or (caller.is_forwarded and not caller.may_lend_certificate):
+            return ""
+        return "" if ("kvstore-login", "password") in self.metadata else caller.common_name
 
     def update_user(self, auth: Auth) -> None:
         """Look up the user of the client's certificate again, if `is_user_provisional` is set.

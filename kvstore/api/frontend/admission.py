@@ -251,12 +251,14 @@ def identify_caller(transport: asyncio.BaseTransport, *, admits_anyone: bool = T
     # The transport reports the certificate's common name only if this port accepts common names as user names.
     common_name = transport.get_extra_info("common_name") or ""
     has_server_certificate = bool(transport.get_extra_info("has_server_certificate"))
-    is_admitted = admits_anyone or transport.get_extra_info("certificate") is not None or is_from_own_host(transport)
+    is_admitted = admits_anyone or transport.get_extra_info("certificate") is not None
+    is_trusted_as_local = not is_admitted and is_from_own_host(transport)
     return Caller(
         f"{host}:{port}",
         common_name,
         has_server_certificate,
-        needs_auth=not is_admitted,
+        needs_auth=not (is_admitted or is_trusted_as_local),
+        is_trusted_as_local=is_trusted_as_local,
         may_lend_certificate=admits_anyone,
     )
 

@@ -474,7 +474,8 @@ class GrpcConnection(Http2Socket[_StreamCall]):
         """Return the context for a call."""
         account = self.account
         stopping = self._dispatcher.stopping
-        return Context(headers.timeout_s, headers.metadata, stopping, account.can_build_response, self.caller, account)
+        caller = self.caller.behind_proxy() if headers.is_forwarded else self.caller
+        return Context(headers.timeout_s, headers.metadata, stopping, account.can_build_response, caller, account)
 
     def _cancel(self, *stream_ids: int) -> None:
         """Cancel the handlers of the calls with these stream ids."""

@@ -414,7 +414,7 @@ def open_batch(
     nothing but this call.
     """
     account = connection.account
-    caller = connection.caller
+    caller = connection.caller.behind_proxy() if headers.is_forwarded else connection.caller
     # A compressed message never counts as small. Its type is `Compressed`, a subclass of `bytes`, so it fails the
     # exact type test.
     is_small = type(data) is bytes and len(data) <= ANONYMOUS_MESSAGE_BYTES_MAX

@@ -2,14 +2,16 @@
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import aclosing, asynccontextmanager, nullcontext
+from contextlib import aclosing, asynccontextmanager, closing, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
+import grpc
 import pytest
 from google.protobuf.json_format import MessageToJson
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.rpc_pb2 import RangeRequest, WatchRequest
+from kvproto.methods import PATHS
 from kvproto.session_pb2 import ClientBatch
 
 from kvstore.api import Context
@@ -28,6 +30,8 @@ from tests.api.helpers import call_batch
 from tests.callers import helpers as callers
 from tests.state.accounts import auth_entry
 from tests.state.helpers import put
+from tests.virtual.cluster import VirtualCluster
+from tests.waiting import WAIT_S
 
 REFUSED = OtherHostDenied.message
 DISABLE = auth_entry(disable={})
@@ -221,3 +225,31 @@ async def test_only_a_session_stream_still_responds_after_authentication_is_disa
 )
 def test_own_host(remote, local, is_own):
     assert is_from_own_host(asyncio.BaseTransport({"peername": remote, "sockname": local})) is is_own
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("header", ["forwarded", "x-forwarded-for", "x-real-ip"])
+@pytest.mark.parametrize("insecure", [False, True])
+async def test_forwarded_request_is_never_local(tmp_path, monkeypatch, header, insecure):
+    monkeypatch.undo()
+    async with VirtualCluster(tmp_path, nodes=1, insecure=insecure) as cluster:
+        endpoint = cluster.endpoint(1)
+
+        async def post(path: str, headers: str) -> int:
+            reader, writer = await asyncio.open_connection(*endpoint.split(":"))
+            body = '{"key": "YQ=="}'
+            writer.write(f"POST {path} HTTP/1.0\r\n{headers}Content-Length: {len(body)}\r\n\r\n{body}".encode())
+            with closing(writer):
+                return int((await reader.readline()).split()[1])
+
+        def get_over_grpc(*metadata: tuple[str, str]) -> bool:
+            with grpc.insecure_channel(endpoint) as channel, suppress(grpc.RpcError):
+                call = channel.unary_unary(PATHS["KV/Range"], RangeRequest.SerializeToString)
+                return call(RangeRequest(key=b"a"), metadata=metadata, timeout=WAIT_S) is not None
+            return False
+
+        for path in ("/v3/kv/put", "/v3/kv/range", "/v3/auth/user/list"):
+            statuses = await asyncio.gather(post(path, ""), post(path, f"{header}: 192.0.2.1\r\n"), post(path, ""))
+            assert statuses == [200, 200 if insecure else 403, 200]
+        assert await asyncio.to_thread(get_over_grpc)
+        assert await asyncio.to_thread(get_over_grpc, (header, "192.0.2.1")) == insecure

@@ -281,7 +281,8 @@ class HttpConnection(asyncio.Protocol):
     def context(self, headers: RequestHeaders) -> Context:
         """Return the context for a call."""
         stopping = self._dispatcher.stopping
-        return Context(metadata=headers.metadata, stopping=stopping, caller=self.caller, account=self.account)
+        caller = self.caller.behind_proxy() if headers.is_forwarded else self.caller
+        return Context(headers.timeout_s, headers.metadata, stopping, caller=caller, account=self.account)
 
     def finish(self, call: Call, response: bytes | list[bytes] | ApiError | None) -> bool:
         """Release a call and send its response, which is None if it was cancelled. Return whether it was awaited."""

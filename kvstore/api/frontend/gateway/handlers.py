@@ -11,9 +11,10 @@ newline-delimited JSON.
 import asyncio
 import ipaddress
 import logging
+import math
 import re
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
-from contextlib import aclosing, closing
+from contextlib import AbstractAsyncContextManager, aclosing, closing, nullcontext
 from functools import partial
 from typing import Final
 
@@ -76,6 +77,11 @@ _CROSS_ORIGIN: Final = HttpResponse(
 _UNTRUSTED_HOST: Final = ApiError(
     Code.PERMISSION_DENIED, "untrusted host name; use the node's IP address or TLS, or add the name to --host-whitelist"
 )
+_INVALID_TIMEOUT: Final = ApiError(
+    Code.INVALID_ARGUMENT,
+    "invalid grpc-timeout: give up to 8 digits and one of the units H, M, S, m, u and n, as in 5S",
+)
+_DEADLINE_EXCEEDED: Final = ApiError(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
 _INTERNAL_ERROR: Final = ApiError(Code.INTERNAL, "kvstore: internal error; the server's log has the details")
 
 
@@ -193,6 +199,8 @@ class Gateway:
             return _CROSS_ORIGIN
         if _may_be_dns_rebinding(request, self._trusted_hosts):
             return error_response(_UNTRUSTED_HOST)
+        if request.has_invalid_timeout:
+            return error_response(_INVALID_TIMEOUT)
         return None
 
     async def _handle_other(
@@ -229,10 +237,12 @@ class Gateway:
         with closing(Reservation(context.account)) as reservation:
             with dispatcher.metrics.measure(method.path, context) as measurement:
                 try:
-                    request = only_request(await self._decode(method, body, context, reservation))
-                    response = await dispatcher.call_unary(method, request, context)
+                    async with _deadline(context):
+                        request = only_request(await self._decode(method, body, context, reservation))
+                        response = await dispatcher.call_unary(method, request, context)
                 except Exception as error:
-                    responder.respond(error_response(dispatcher.record_failure(error, method, measurement)))
+                    cause = _DEADLINE_EXCEEDED if isinstance(error, TimeoutError) else error
+                    responder.respond(error_response(dispatcher.record_failure(cause, method, measurement)))
                     return
             await _send_response(responder, response, reservation, context.account)
 
@@ -248,7 +258,7 @@ class Gateway:
                 with closing(Reservation(account)) as reservation:
                     requests = _in_slices(await self._decode(method, body, context, reservation), account)
                     responses = dispatcher.stream_handler(method)(requests, context)
-                    async with aclosing(responses):  # type: ignore[type-var] # handlers are generators
+                    async with _deadline(context), aclosing(responses):  # type: ignore[type-var] # it is a generator
                         async for item in responses:
                             if not has_started:
                                 has_started = True
@@ -258,7 +268,8 @@ class Gateway:
                             # stream is idle.
                             del item
             except Exception as error:
-                api_error = dispatcher.record_failure(error, method, measurement)
+                cause = _DEADLINE_EXCEEDED if isinstance(error, TimeoutError) else error
+                api_error = dispatcher.record_failure(cause, method, measurement)
                 if not has_started:
                     has_started = True
                     responder.start(http_status(api_error))
@@ -269,6 +280,11 @@ class Gateway:
         if not has_started:
             responder.start(200)
         responder.end()
+
+
+def _deadline(context: Context) -> AbstractAsyncContextManager[object]:
+    """Raise `TimeoutError` from the block once the time in the request's `Grpc-Timeout` header has passed."""
+    return nullcontext() if context.timeout_s == math.inf else asyncio.timeout(context.timeout_s)
 
 
 def _fits_batch(body: bytes) -> bool:

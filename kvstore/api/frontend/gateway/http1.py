@@ -34,6 +34,7 @@ _END_OF_HEAD: Final = re.compile(rb"\n\r?\n")
 _LINE_END: Final = re.compile(rb"\r?\n")
 _FOLD: Final = re.compile(rb"\r\n[ \t]+")
 _CONTENT_LENGTH: Final = re.compile(rb"\r\ncontent-length:([^\r]*)", re.IGNORECASE)
+_ABSOLUTE_TARGET: Final = re.compile(r"https?://([^/?]*)/?(.*)", re.IGNORECASE)
 _CHUNKED_HEAD: Final = b"POST / HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\n"
 
 
@@ -183,12 +184,17 @@ def _parse_head(text: bytes) -> Head:
         raise _invalid(400, "illegal request line")
 
     fields = parsed.fields
-    request = HttpRequest(parsed.method, parsed.target, fields, 2 * len(text) + _FIELD_BYTES * len(fields))
-    headers = request.headers
     names = [name for name, _ in fields]
     is_http10 = parsed.version == "1.0"
-    if names.count("host") != 1 and ("host" in headers or not is_http10):
+    if names.count("host") != 1 and ("host" in names or not is_http10):
         raise _invalid(400, "a request must have exactly one Host header")
+
+    target = parsed.target
+    if target[0] != "/" and (absolute := _ABSOLUTE_TARGET.fullmatch(target)):
+        fields.append(("host", absolute[1]))  # the target's host overrides the header (RFC 9112, section 3.2.2)
+        target = f"/{absolute[2]}"
+    request = HttpRequest(parsed.method, target, fields, 2 * len(text) + _FIELD_BYTES * len(fields))
+    headers = request.headers
 
     if "transfer-encoding" not in headers:
         body_bytes = int(headers.get("content-length", "").lstrip("0") or 0)

@@ -20,6 +20,7 @@ import reprlib
 from binascii import a2b_base64, b2a_base64
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from decimal import Decimal, InvalidOperation
 from functools import cache, partial
 from itertools import groupby
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -66,7 +67,7 @@ _NON_WHITESPACE: Final = re.compile(r"[^ \t\r\n]")
 _BASE64: Final = re.compile(r"[\w+/\r\n-]*+=*+[\r\n]*+", re.ASCII)  # standard or URL-safe; etcd allows line breaks
 _decoder: Final = json.JSONDecoder()
 _ENUM_NUMBER: Final = re.compile(r"-?[0-9]+")
-_INT64_MIN: Final = -(2**63)
+_EXACT_FLOAT_END: Final = 2**53  # from here on, a float may be the rounded form of another integer
 
 
 # Encoding
@@ -416,11 +417,22 @@ def _to_integer(value: Any) -> int:
         try:
             return int(value)
         except ValueError:
-            value = float(value)
-    # orjson reads an integer that is too small for 64 bits as a float, and may round it up to `_INT64_MIN`.
-    if type(value) is not float or not value.is_integer() or value <= _INT64_MIN:
+            return _decimal_to_integer(value)
+    # The JSON parser has made a float of a number with a fraction or an exponent, or with more than 64 bits.
+    if type(value) is not float or not value.is_integer() or abs(value) >= _EXACT_FLOAT_END:
         raise ValueError
     return int(value)
+
+
+def _decimal_to_integer(text: str) -> int:
+    try:
+        number = Decimal(text)
+        # Check the range first, because converting 1e999999 would take long.
+        if -(2**64) < number < 2**64 and number == int(number):
+            return int(number)
+    except InvalidOperation:
+        pass
+    raise ValueError
 
 
 def _to_enum(numbers: dict[str, int], value: Any) -> int:

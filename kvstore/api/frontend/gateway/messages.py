@@ -1,19 +1,22 @@
 """The requests and responses of the gateway, in a form that does not depend on the version of HTTP."""
 
+import math
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple, Protocol, TypeAlias
 
 from kvstore.api import ApiError
 from kvstore.api.frontend.gateway.json_codec import encode_error, http_status
 from kvstore.api.frontend.gateway.routes import ROUTES
-from kvstore.api.method import FORWARDING_HEADERS
 from kvstore.callers import Reservation
 from kvstore.net.http2 import RequestHeaders
+from kvstore.net.http2.headers import FORWARDING_HEADERS, parse_timeout_s
 
 JSON: Final = "application/json"
 TEXT: Final = "text/plain; charset=utf-8"
 
 WRITE_BYTES: Final = 512 << 10  # a larger body is written in parts
+
+_FORWARDING_HEADERS: Final = FORWARDING_HEADERS | {f"grpc-metadata-{name}" for name in FORWARDING_HEADERS}
 
 Headers: TypeAlias = tuple[tuple[str, str], ...]
 
@@ -23,6 +26,7 @@ class HttpRequest:
 
     Attributes:
         headers: The last value of each header.
+        has_invalid_timeout: Whether the `Grpc-Timeout` header is malformed.
         size: The approximate memory of this object, in bytes.
     """
 
@@ -38,11 +42,14 @@ class HttpRequest:
             for name, value in fields
             if name == "authorization" or name.startswith("grpc-metadata-")
         ]
-        if not FORWARDING_HEADERS.isdisjoint(self.headers):
-            # For `Context.certificate_user`. The address is left out, because only calls with equal metadata can share
-            # a batch.
-            metadata.append(("forwarded", ""))
-        self.call_headers = RequestHeaders(ROUTES.get(self.path, ""), metadata=tuple(metadata))
+        timeout_s = parse_timeout_s(self.headers["grpc-timeout"]) if self.headers.get("grpc-timeout") else math.inf
+        self.has_invalid_timeout = timeout_s is None
+        self.call_headers = RequestHeaders(
+            ROUTES.get(self.path, ""),
+            timeout_s or math.inf,  # as in etcd, 0 means no timeout
+            metadata=tuple(metadata),
+            is_forwarded=not _FORWARDING_HEADERS.isdisjoint(self.headers),
+        )
         """The headers of the equivalent gRPC call. Their path is empty if the request names no method."""
 
 

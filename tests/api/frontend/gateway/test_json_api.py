@@ -297,3 +297,63 @@ def test_large_messages_are_converted_in_steps_to_the_same_result():
     assert finish(json_codec.decode_in_steps(text, method, reservation)) == [request]
     assert len(list(json_codec.encode_in_steps(request, reservation))) > 200
     assert len(list(json_codec.decode_in_steps(text, method, reservation))) > 200
+
+
+@pytest.mark.parametrize(
+    ("number", "expected"),
+    [
+        ('"7587869753155676678.0"', 7587869753155676678),
+        ('"7.587869753155676678e18"', 7587869753155676678),
+        ("7587869753155676678", 7587869753155676678),
+        ("1e3", 1000),
+        ("7587869753155676678.0", None),
+        ("9007199254740993.0", None),
+        ('"7587869753155676678.5"', None),
+        ('"1.00000000000000000001"', None),
+        ('"1e999999999"', None),
+        ('"1e-999999999"', None),
+        ('"NaN"', None),
+    ],
+)
+async def test_integer_is_exact_or_refused(number, expected):
+    body = b'{"TTL": 60, "ID": %b}' % number.encode()
+    async with serve() as server:
+        sent = b"POST /v3/lease/grant HTTP/1.0\r\nContent-Length: %d\r\n\r\n%b" % (len(body), body)
+        response = await exchange(server, sent)
+    assert (b" 400 " if expected is None else b'"ID":"%d"' % expected) in response
+
+
+@pytest.mark.parametrize(
+    ("target", "status"),
+    [
+        (b"GET http://a:1/version", b"200"),
+        (b"GET HTTPS://a/readyz?verbose", b"200"),
+        (b"POST http://[::1]:1/v3/maintenance/status", b"200"),
+        (b"GET http://a/unknown", b"404"),
+        (b"GET http://version", b"302"),
+    ],
+)
+async def test_target_may_be_in_absolute_form(target, status):
+    async with serve() as server:
+        response = await exchange(server, target + b" HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n")
+    assert response.split()[1] == status
+
+
+@pytest.mark.slow
+@pytest.mark.needs("curl")
+@pytest.mark.parametrize("protocol", ["--http1.1", "--http2-prior-knowledge"])
+async def test_grpc_timeout_ends_a_call(protocol):
+    async with serve() as server:
+
+        async def post(path: str, request: object, timeout: str = "0S") -> str:
+            command = ["curl", "-s", "--noproxy", "*", protocol, "-m", str(WAIT_S), "-w", " %{http_code}"]
+            command += ["-H", f"Grpc-Timeout: {timeout}", "-d", json.dumps(request), f"{server.endpoint}/v3/{path}"]
+            return (await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)).stdout
+
+        for lease in (1, 2):
+            await post("lease/grant", {"ID": lease, "TTL": 600})
+        assert (await post("lock/lock", {"name": b64(b"lock"), "lease": 1}, "1M")).endswith(" 200")
+        assert (await post("lock/lock", {"name": b64(b"lock"), "lease": 2}, "300m")).endswith(" 504")
+        await until(lambda: server.replica.store.key_index.key_count == 1)  # the waiter has left the queue
+        assert '"grpc_code":4' in await post("watch", {"create_request": {"key": b64(b"a")}}, "300m")
+        assert (await post("kv/range", {"key": b64(b"a")}, "soon")).endswith(" 400")

@@ -5,7 +5,7 @@
 findings about broken links between nodes, for which it must examine the nodes repeatedly.
 
 The reports can be saved as a *bundle* to share with others, so they contain no keys, values or secrets. The per-caller
-metrics are dropped too, because they contain the names of users and hosts.
+metrics are dropped too, because they can contain the names of users and hosts.
 """
 
 import json
@@ -58,6 +58,7 @@ class Finding(NamedTuple):
     problem: str
     remedy: str
     is_about_space: bool = False  # whether it would help to show the key prefixes that take the most space
+    folder: str = ""  # the label, in the metrics, of the folder that the problem names
 
 
 @dataclass(slots=True)
@@ -77,6 +78,7 @@ class NodeReport:
     error: str = ""
     release: str = ""
     clock_offset_s: float = 0.0
+    slows_users: bool = False
     samples: list[Sample] = field(default_factory=list)
 
     def value(self, name: str) -> float:
@@ -201,6 +203,8 @@ def examine(status: EndpointStatus, tls: SSLContext | None, *, timeout_s: float)
     for family in families:
         if "caller" not in family.name:
             report.samples += family.samples
+        elif family.name == "kvstore_caller_slowed":
+            report.slows_users = any(each.value and each.labels["kind"] == "user" for each in family.samples)
     if node_time := report.value("kvstore_time_seconds"):
         # The node read its clock at an unknown time during the request. Assume the time that gives the smallest offset.
         nearest_local_time = min(max(node_time, sent_at), time.time())
@@ -371,6 +375,7 @@ def _check_folders(nodes: Sequence[NodeReport]) -> Iterator[Finding]:
         yield Finding(
             f"the folder {to_printable(fullest.encode())} is at {fractions[fullest]:.0%} of its quota{others}",
             "see `kv-client quota list`; raise the quota, or delete keys and rewrite them less often",
+            folder=fullest,
         )
 
 
@@ -402,6 +407,27 @@ def describe_largest_prefixes(client: Client) -> str:
         prefix = to_printable(usage.prefix)
         lines.append(f"{prefix}: {usage.live_bytes:,} bytes live, {usage.history_bytes:,} of history")
     return "\n  ".join(lines)
+
+
+def describe_numbered(client: Client, report: ClusterReport) -> Iterator[str]:
+    """Name the folders of the findings and the users that are being slowed, which the metrics only number.
+
+    Only root learns the names. They may be printed, but must not be saved in the file of `--bundle`.
+    """
+    labels = [finding.folder for finding in report.findings if finding.folder.startswith("#")]
+    with suppress(KvError):
+        if labels:
+            client.auth.status()  # fails unless the user is root, whose list alone has every folder in its position
+            prefixes = {f"#{row}": quota.prefix for row, quota in enumerate(client.quotas.list(), start=1)}
+            for label in labels:
+                if label in prefixes and label.encode() not in prefixes.values():
+                    yield f"the folder {label} is {to_printable(prefixes[label])}"
+    if any(node.slows_users for node in report.nodes):
+        for node in client.maintenance.callers():
+            for user in node.callers:
+                if user.number and user.is_slowed:
+                    name = to_printable(user.name.encode())
+                    yield f"{node.endpoint} is slowing the user #{user.number}, {name}; see kv-client callers"
 
 
 def _compare_state_hashes(nodes: Sequence[NodeReport]) -> Iterator[Finding]:

@@ -1,4 +1,7 @@
-"""Reports the time and memory that callers cost this node. An RPC lists all callers; metrics show the heaviest."""
+"""Reports the time and memory that callers cost this node. An RPC lists all callers; metrics show the heaviest.
+
+`/metrics` needs no login, so it labels a user with a number. The RPC, which only root may call, has the name too.
+"""
 
 import heapq
 from collections.abc import Iterator
@@ -8,8 +11,10 @@ from kvproto.callers_pb2 import CallerListRequest, CallerListResponse
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from kvstore.api.backend import Backend
 from kvstore.api.method import Context
 from kvstore.callers import CallerUsage, Scheduler
+from kvstore.state.reader import StoreReader
 
 TOP_CALLERS: Final = 10
 
@@ -23,10 +28,16 @@ _METRICS: Final = (
 )
 
 
-async def list_callers(_request: CallerListRequest, context: Context) -> CallerListResponse:
+def _number_of(usage: CallerUsage, store: StoreReader) -> int:
+    """Return the number of a user, which is equal on all nodes, or 0 if the caller is not an existing user."""
+    user = store.auth.users.get(usage.name) if usage.kind == "user" else None
+    return 0 if user is None else user.id
+
+
+async def list_callers(backend: Backend, _request: CallerListRequest, context: Context) -> CallerListResponse:
     """List this node's callers. The call needs no leader, so it also works on a node that is in trouble."""
     scheduler = context.account.scheduler
-    callers = [usage._asdict() for usage in scheduler.callers()]
+    callers = [usage._asdict() | {"number": _number_of(usage, backend.store)} for usage in scheduler.callers()]
     return CallerListResponse(callers=callers, memory_max_bytes=scheduler.memory_max)
 
 
@@ -35,18 +46,25 @@ class CallerMetrics(Collector):
 
     The callers are ranked in three ways: by the memory that they hold now, by the time that they have used since the
     previous scrape, and by the time that they have waited since then. The first `TOP_CALLERS` of each ranking are
-    exported.
+    exported. Unless `shows_names` is set, a user is labelled like `#3`, and a deleted user is left out.
     """
 
-    def __init__(self, scheduler: Scheduler) -> None:
+    def __init__(self, scheduler: Scheduler, store: StoreReader, *, shows_names: bool) -> None:
         self._scheduler = scheduler
-        self._previous: dict[tuple[str, str], CallerUsage] = {}  # the usage at the previous scrape, by (name, kind)
+        self._store = store
+        self._shows_names = shows_names
+        self._previous: dict[tuple[str, str], CallerUsage] = {}  # the usage at the previous scrape, by (label, kind)
 
     def collect(self) -> Iterator[Metric]:
         """Yield the current values."""
         scheduler = self._scheduler
         previous = self._previous
-        current: dict[tuple[str, str], CallerUsage] = {(usage.name, usage.kind): usage for usage in scheduler.callers()}
+        current: dict[tuple[str, str], CallerUsage] = {}
+        for usage in scheduler.callers():
+            if usage.kind != "user" or self._shows_names:
+                current[usage.name, usage.kind] = usage
+            elif number := _number_of(usage, self._store):
+                current[f"#{number}", usage.kind] = usage
         self._previous = current
 
         def top(field: str, *, is_total: bool) -> list[tuple[str, str]]:

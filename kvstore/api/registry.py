@@ -4,6 +4,7 @@ The server calls `all_methods` when it starts to serve, and `kvstore.api.fronten
 """
 
 from collections.abc import Callable
+from functools import partial
 from inspect import isasyncgenfunction
 from typing import Any
 
@@ -129,7 +130,7 @@ def all_methods(
         _method("Auth/RoleGrantPermission", Policy.ROOT, auth.change),
         _method("Auth/RoleRevokePermission", Policy.ROOT, auth.change),
         _method("Backups/BackupRecord", Policy.ROOT, (last_backup or LastBackup(backend)).record),
-        _method("Callers/CallerList", Policy.ROOT, list_callers),
+        _method("Callers/CallerList", Policy.ROOT, partial(list_callers, backend)),
         _method("Console/SignOut", Policy.USER, console.sign_out),
         _method("Console/DeletionList", Policy.USER, console.deletion_list),
         _method("Console/LockList", Policy.USER, console.lock_list),

@@ -70,7 +70,9 @@ SECTIONS: Final = {
     "Join a running cluster": "--join --learner --replace --auto-join",
     "Addresses": """
         --listen-client --listen-peer --advertise-client --advertise-peer --peer-addresses --listen-metrics-urls""",
-    "Logs and metrics": "--log-level --log-format --audit-log --warning-unary-request-duration --metrics-folder-names",
+    "Logs and metrics": """
+        --log-level --log-format --audit-log --warning-unary-request-duration --metrics-folder-names
+        --metrics-user-names""",
     "History and space": """
         --auto-compaction-retention --auto-compaction-mode --quota-backend-bytes --quota-index-bytes
         --disk-free-min-mib""",

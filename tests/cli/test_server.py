@@ -65,6 +65,7 @@ def test_lists_in_the_file_may_be_arrays(config_or_exit_status) -> None:
         ("--id=2", "--id 2 needs --peers"),
         ("--log-level=loud", "'debug', 'info', 'warning', 'error'"),
         ("--heartbeat-ms=1.5", "'1.5' is not a valid integer"),
+        (f"--max-client-memory-bytes={(128 << 20) - 1}", str(128 << 20)),
         ("--config=missing.toml", "--config missing.toml: No such file"),
     ],
 )

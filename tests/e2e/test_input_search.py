@@ -35,7 +35,7 @@ from tests.waiting import WAIT_S
 
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
-MEMORY_LIMIT = 64 << 20
+MEMORY_LIMIT = 128 << 20
 BLOCKED_MAX_S = 0.25  # a quarter of the election timeout
 GROWTH_MAX = 3 * MEMORY_LIMIT  # leaves room for what one slice uses briefly, and for the node's caches
 _STALL_S = 0.05  # sending ends when the node has taken nothing for this long

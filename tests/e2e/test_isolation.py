@@ -120,4 +120,4 @@ async def test_metrics_and_kv_client_name_the_flooding_user(cluster):
     assert report["memory_max_bytes"] == MEMORY_LIMIT
     assert re.search(r"flood\W+user\W+\d", table)
     assert (denied.returncode, "permission denied" in denied.stderr) == (3, True)
-    assert b'kvstore_caller_slowed{caller="flood",kind="user"} 1.0' in metrics
+    assert b'kvstore_caller_slowed{caller="#%d",kind="user"} 1.0' % first["number"] in metrics

@@ -11,7 +11,7 @@ from kvclient.cli.parsing.credentials import CredentialOptions
 from kvclient.shared.credentials import Credentials
 from kvcommon.data_files import refuse_node_file
 
-from kvstore.admin.doctor import describe_largest_prefixes, examine_cluster
+from kvstore.admin.doctor import describe_largest_prefixes, describe_numbered, examine_cluster
 from kvstore.cli.admin.options import connection_options, endpoints_argument
 from kvstore.cli.paths import UserFile
 
@@ -49,6 +49,8 @@ def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials
         click.echo(text or "no problems found")
         if any(finding.is_about_space for finding in report.findings):
             click.echo(describe_largest_prefixes(client))
+        for line in describe_numbered(client, report):
+            click.echo(line)
 
     if bundle:
         json.dump(report.to_bundle(), bundle)

@@ -177,6 +177,9 @@ class ServerConfig:
         "Name the folders that have quotas in /metrics, which needs no login. Otherwise a node with authentication, "
         "TLS or --listen-metrics-urls only numbers them.",
     )
+    metrics_user_names: bool = setting(
+        False, "Name the busiest users in /metrics, which needs no login. Otherwise the node only numbers them."
+    )
     data_dir: Path = setting(None, "Data directory, created with mode 0700.  [default: kv-data/ID]", metavar="DIR")
     require_init: bool = setting(
         False,
@@ -260,7 +263,7 @@ class ServerConfig:
         MEMORY_BYTES_MAX,
         "Limit on the memory that this node uses for all clients together. At the limit, clients are slowed down.",
         name="max_client_memory_bytes",
-        type=click.IntRange(min=16 << 20),
+        type=click.IntRange(min=128 << 20),
         programs="both",
     )
     txn_operations_max: int = setting(
@@ -362,11 +365,8 @@ class ServerConfig:
 
     @property
     def admits_anyone(self) -> bool:
-        """Whether clients on other hosts are served without a certificate while authentication is off.
-
-        Without TLS, `kv-server` listens only on loopback unless it has `--insecure`, so there is no host to keep out.
-        """
-        return self.insecure or self.uses_etcd_flags or self.client_tls is None
+        """Whether clients on other hosts are served without a certificate while authentication is off."""
+        return self.insecure or self.uses_etcd_flags
 
     @property
     def advertise_peer(self) -> Address:

@@ -66,8 +66,9 @@ async def open_client_port(
     server_metrics = ServerMetrics(config, store.timers, storage.disk_space)
     no_node_metrics = NoNodeMetrics(NodeState.STARTING)
     request_metrics = RequestMetrics(store.timers, slow_s=config.slow_request_s)
+    caller_metrics = CallerMetrics(scheduler, store, shows_names=config.metrics_user_names)
     metrics = CollectorRegistry()
-    for collector in (ProcessCollector(registry=None), tls, CallerMetrics(scheduler), server_metrics, no_node_metrics):
+    for collector in (ProcessCollector(registry=None), tls, caller_metrics, server_metrics, no_node_metrics):
         metrics.register(collector)
 
     frontend = Frontend(

@@ -12,6 +12,7 @@ from kvstore.api.auth.tokens import TokenProvider
 from kvstore.api.base import Service
 from kvstore.api.cluster import ClusterService
 from kvstore.api.console import ConsoleService
+from kvstore.api.method import Caller
 from kvstore.api.pipeline.read_path import ReadPath
 from kvstore.api.pipeline.write_admission import WriteAdmission
 from kvstore.api.pipeline.write_path import WritePath
@@ -162,8 +163,13 @@ MUTANTS: Final = (
     ),
     Mutant(
         "trusts its own state before it has caught up",
-        Edit(AuthInterceptor._enforce_policy, "await self._wait_until_caught_up(method, context)", "pass"),
+        Edit(AuthInterceptor._enforce_policy, "policy is not Policy.LOCAL_USER", "False"),
         test=f"{_RESTART_TESTS}::test_every_call_is_checked_against_what_the_node_has_missed[auth enable]",
+    ),
+    Mutant(
+        "takes a forwarded request for local",
+        Edit(Caller.behind_proxy, " or self.is_trusted_as_local", ""),
+        test="tests/api/auth/test_other_hosts.py::test_forwarded_request_is_never_local[False-forwarded]",
     ),
     Mutant(
         "serves other hosts while authentication is off",

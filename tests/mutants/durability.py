@@ -20,6 +20,7 @@ from kvstore.paxos.learner import Learner
 from kvstore.paxos.proposer import Proposer
 from kvstore.peers.bootstrap.handshaker import LogHandshaker
 from kvstore.recovery import replica as recovery
+from kvstore.replica.leadership.health import Health
 from kvstore.replica.requests.applier import Applier
 from kvstore.replica.storage.disk_scheduler import DiskScheduler
 from kvstore.replica.storage.log_queue import LogQueue
@@ -216,8 +217,13 @@ MUTANTS: Final = (
     ),
     Mutant(
         "serves serializable reads before it has caught up",
-        Edit(AuthInterceptor._enforce_policy, "self._backend.has_caught_up", "True"),
+        Edit(AuthInterceptor._enforce_policy, "if not self._backend.has_caught_up", "if False"),
         test="tests/server/test_quorum_loss.py::test_restarted_node_does_not_go_back",
+    ),
+    Mutant(
+        "counts stalled disks towards the quorum that health checks need",
+        Edit(Health._lacks_quorum_of_working_disks, "*unknown} - stalled", "*unknown}"),
+        test="tests/sim/test_slow_disks.py::test_all_nodes_learn_when_stalled_disks_leave_no_quorum[2]",
     ),
     Mutant(
         "queues records without bound",

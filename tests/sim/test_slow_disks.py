@@ -62,6 +62,22 @@ def test_stalled_follower_serves_its_clients() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("count", [1, 2, 3])
+def test_all_nodes_learn_when_stalled_disks_leave_no_quorum(count: int) -> None:
+    world, leader = settled_world()
+
+    def reports() -> set[bool]:
+        return {world.machines[node].replica.health.is_quorum_stalled for node in world.machine_ids}
+
+    stall(world, *sorted(world.machine_ids, key=lambda node: node == leader)[:count])
+    send(world, leader, Put(b"k", b"during"))
+    world.run_for(STALL_S / 2)
+    assert reports() == {count > 1}
+    world.run_for(STALL_S)
+    assert reports() == {False}
+
+
+@pytest.mark.slow
 def test_stalled_leader_serves_until_it_has_handed_over() -> None:
     world, leader = settled_world()
     before = highest_round(world)

@@ -266,7 +266,7 @@ class Health:
         stalled = {
             member
             for member, report in progress.reports.items()
-            if not _judge_without_retiring(MemberState.decode(report.context).impairments).votes
+            if {Impairment.STALLED_LOG, Impairment.FULL_BACKLOG} & {*MemberState.decode(report.context).impairments}
         }
         unknown = [member for member in progress.alive if member not in progress.reports]
         working = {*live_verdicts(progress, now), *unknown} - stalled

@@ -362,7 +362,7 @@ def test_certificate_signs_in_but_other_sites_cannot_use_it(browser, client):
 @pytest.mark.parametrize("follows_guide", [False, True])
 def test_live_changes_and_deleted_keys_behind_nginx(page, tmp_path, follows_guide):
     with (
-        InProcessCluster(nodes=1, host_whitelist=REMOTE_HOST, **TIMING) as cluster,
+        InProcessCluster(nodes=1, host_whitelist=REMOTE_HOST, insecure=follows_guide, **TIMING) as cluster,
         Client(cluster.endpoints, timeout=60) as client,
     ):
         host, location = "127.0.0.1", "location /kv/ { proxy_pass http://10.0.0.1:2379/; }"

@@ -28,7 +28,7 @@ from kvproto.status import Code
 
 from kvstore.net.http2.frames import ErrorCode, Http2ConnectionError, Http2StreamError
 
-_TIMEOUT: Final = re.compile(r"[0-9]{1,8}[HMSmun]")
+_TIMEOUT: Final = re.compile(r"[0-9]+[HMSmun]")
 _SECONDS_PER_TIMEOUT_UNIT: Final = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 _VALID_NAME: Final = re.compile(rb"[!#$%&'*+.^_`|~0-9a-z-]+")
 _PSEUDO_HEADERS: Final = frozenset((b":method", b":scheme", b":path", b":authority"))
@@ -142,14 +142,14 @@ def _malformed(name: bytes) -> Http2StreamError:
     return Http2StreamError(ErrorCode.PROTOCOL_ERROR, f"malformed headers: {name!r}")
 
 
-def parse_timeout_s(text: str) -> float | None:
+def parse_timeout_s(text: str, digits_max: int = 8) -> float | None:
     """Parse `grpc-timeout`, rounding up to two significant digits. Return None if the value is malformed.
 
     Clients send the remaining time in microseconds, so calls with the same timeout have slightly different values, such
     as `4999871u` and `4999902u`. After rounding, their headers are equal, which lets the server handle those calls as
     one batch. Rounding down would end a call before its deadline.
     """
-    if not _TIMEOUT.fullmatch(text):
+    if len(text) > digits_max + 1 or not _TIMEOUT.fullmatch(text):
         return None
     unit = text[-1]
     count = int(text[:-1])

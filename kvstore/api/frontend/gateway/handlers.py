@@ -79,7 +79,7 @@ _UNTRUSTED_HOST: Final = ApiError(
 )
 _INVALID_TIMEOUT: Final = ApiError(
     Code.INVALID_ARGUMENT,
-    "invalid grpc-timeout: give up to 8 digits and one of the units H, M, S, m, u and n, as in 5S",
+    "invalid grpc-timeout: give a whole number and one of the units H, M, S, m, u and n, as in 5S",
 )
 _DEADLINE_EXCEEDED: Final = ApiError(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
 _INTERNAL_ERROR: Final = ApiError(Code.INTERNAL, "kvstore: internal error; the server's log has the details")

@@ -20,7 +20,7 @@ import reprlib
 from binascii import a2b_base64, b2a_base64
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
-from decimal import Decimal, InvalidOperation
+from decimal import Decimal
 from functools import cache, partial
 from itertools import groupby
 from typing import Any, Final, NamedTuple, TypeAlias
@@ -65,9 +65,12 @@ _STEP_TEXT_BYTES: Final = 64 << 10  # how much text one step produces from a lis
 
 _NON_WHITESPACE: Final = re.compile(r"[^ \t\r\n]")
 _BASE64: Final = re.compile(r"[\w+/\r\n-]*+=*+[\r\n]*+", re.ASCII)  # standard or URL-safe; etcd allows line breaks
-_decoder: Final = json.JSONDecoder()
+_decoder: Final = json.JSONDecoder(parse_float=Decimal, parse_constant=Decimal)
 _ENUM_NUMBER: Final = re.compile(r"-?[0-9]+")
-_EXACT_FLOAT_END: Final = 2**53  # from here on, a float may be the rounded form of another integer
+
+
+class _MayBeRounded(Exception):
+    """orjson has read a number as a float: it has a fraction, an exponent, or more than 64 bits."""
 
 
 # Encoding
@@ -297,11 +300,13 @@ def only_request(requests: list[Message]) -> Message:
     return requests[0]
 
 
-def _decode(body: bytes, request_class: type[Message], requests: list[Message]) -> Resumable[None]:
+def _decode(
+    body: bytes, request_class: type[Message], requests: list[Message], *, is_exact: bool = False
+) -> Resumable[None]:
     """Append the requests in `body` to `requests`. Each item of a list of messages takes a step."""
     pending: _PendingLists = deque()
     try:
-        for value in _parse(body):
+        for value in _parse_exactly(body) if is_exact else _parse(body):
             request = request_class()
             requests.append(request)
             _fill(request, value, 1, pending)
@@ -311,7 +316,10 @@ def _decode(body: bytes, request_class: type[Message], requests: list[Message]) 
                 for item in items:
                     _fill(messages.add(), item, depth, pending)
                     yield 1
-    except (ValueError, RecursionError) as error:
+    except _MayBeRounded:
+        requests.clear()
+        yield from _decode(body, request_class, requests, is_exact=True)
+    except (ValueError, ArithmeticError, RecursionError) as error:
         raise ApiError(Code.INVALID_ARGUMENT, f"invalid JSON for {request_class.__name__}: {error}") from None
 
 
@@ -320,8 +328,12 @@ def _parse(body: bytes) -> list[object]:
     try:
         return [orjson.loads(body)]
     except orjson.JSONDecodeError:
-        pass  # orjson reads exactly one value, and only the standard library can tell where a value ends
+        # orjson reads exactly one value, and only the standard library can tell where a value ends.
+        return _parse_exactly(body)
 
+
+def _parse_exactly(body: bytes) -> list[object]:
+    """Parse like `_parse`, but more slowly, and with a `Decimal` in the place of each float."""
     values: list[object] = []
     text = body.decode("utf-8")
     position = 0
@@ -365,7 +377,7 @@ def _fill(message: Any, value: object, depth: int, pending: _PendingLists) -> No
                     getattr(message, name)[:] = [convert(part) for part in item]
                 else:
                     setattr(message, name, convert(item))
-            except (TypeError, ValueError):  # protobuf raises these too, as for a number that is out of range
+            except (TypeError, ValueError, ArithmeticError):  # protobuf raises some too, as for a number out of range
                 raise ValueError(f"{name} cannot be {reprlib.repr(item)}") from None
 
 
@@ -413,26 +425,17 @@ def _to_integer(value: Any) -> int:
     """Convert a whole number in any notation, such as `1000`, `"1000"`, `1e3` or `"1000.0"`."""
     if type(value) is int:
         return value
+    if type(value) is float:
+        raise _MayBeRounded
     if type(value) is str and " " not in value:
         try:
             return int(value)
         except ValueError:
-            return _decimal_to_integer(value)
-    # The JSON parser has made a float of a number with a fraction or an exponent, or with more than 64 bits.
-    if type(value) is not float or not value.is_integer() or abs(value) >= _EXACT_FLOAT_END:
+            value = None if "_" in value else Decimal(value)
+    # Check the range first, because converting 1e999999 would take long.
+    if type(value) is not Decimal or not -(2**64) < value < 2**64 or value != int(value):
         raise ValueError
     return int(value)
-
-
-def _decimal_to_integer(text: str) -> int:
-    try:
-        number = Decimal(text)
-        # Check the range first, because converting 1e999999 would take long.
-        if -(2**64) < number < 2**64 and number == int(number):
-            return int(number)
-    except InvalidOperation:
-        pass
-    raise ValueError
 
 
 def _to_enum(numbers: dict[str, int], value: Any) -> int:

@@ -42,7 +42,8 @@ class HttpRequest:
             for name, value in fields
             if name == "authorization" or name.startswith("grpc-metadata-")
         ]
-        timeout_s = parse_timeout_s(self.headers["grpc-timeout"]) if self.headers.get("grpc-timeout") else math.inf
+        timeout = self.headers.get("grpc-timeout")
+        timeout_s = parse_timeout_s(timeout, digits_max=19) if timeout else math.inf  # etcd takes any 64-bit number
         self.has_invalid_timeout = timeout_s is None
         self.call_headers = RequestHeaders(
             ROUTES.get(self.path, ""),

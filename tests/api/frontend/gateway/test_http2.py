@@ -359,7 +359,7 @@ async def test_metrics_port_sends_its_settings_before_any_request(refuses_grpc):
         await frontend.stop(grace_s=0)
 
 
-async def test_json_request_ignores_a_malformed_grpc_timeout():
+async def test_json_request_with_a_malformed_grpc_timeout_is_refused():
     async with serve() as server, http2_client(server.port) as client:
         status, _, _ = await client.response(client.start("POST", "/v3/kv/put", KEY, [("grpc-timeout", "5s")]))
-        assert status == 200
+        assert status == 400

@@ -306,8 +306,11 @@ def test_large_messages_are_converted_in_steps_to_the_same_result():
         ('"7.587869753155676678e18"', 7587869753155676678),
         ("7587869753155676678", 7587869753155676678),
         ("1e3", 1000),
-        ("7587869753155676678.0", None),
-        ("9007199254740993.0", None),
+        ("7587869753155676678.0", 7587869753155676678),
+        ("9007199254740993.0", 9007199254740993),
+        ("1.00000000000000000001", None),
+        ("1e99999999999999999999", None),
+        ("NaN", None),
         ('"7587869753155676678.5"', None),
         ('"1.00000000000000000001"', None),
         ('"1e999999999"', None),
@@ -352,7 +355,7 @@ async def test_grpc_timeout_ends_a_call(protocol):
 
         for lease in (1, 2):
             await post("lease/grant", {"ID": lease, "TTL": 600})
-        assert (await post("lock/lock", {"name": b64(b"lock"), "lease": 1}, "1M")).endswith(" 200")
+        assert (await post("lock/lock", {"name": b64(b"lock"), "lease": 1}, "60000000000n")).endswith(" 200")
         assert (await post("lock/lock", {"name": b64(b"lock"), "lease": 2}, "300m")).endswith(" 504")
         await until(lambda: server.replica.store.key_index.key_count == 1)  # the waiter has left the queue
         assert '"grpc_code":4' in await post("watch", {"create_request": {"key": b64(b"a")}}, "300m")

@@ -68,6 +68,11 @@ def mark_clean_shutdown(state_db: Path) -> None:
         state_db.with_name(_SHUTDOWN_MARKER).write_bytes(_fingerprint(state_db))
 
 
+def has_shutdown_marker(state_db: Path) -> bool:
+    """Return whether the node of the database `state_db` has stopped cleanly, and has not started since."""
+    return state_db.with_name(_SHUTDOWN_MARKER).exists()
+
+
 def consume_shutdown_marker(state_db: Path) -> bool:
     """Delete the clean-shutdown marker, and return whether the verification of `state_db` can be skipped.
 

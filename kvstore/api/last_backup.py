@@ -1,4 +1,4 @@
-"""The time of the last backup, as `kv-admin backup` reports it after the backup has reached its storage.
+"""The time of the last backup, as `kv-admin backup` or the archiver reports it once the backup is in its storage.
 
 Each node keeps the time in a file of its own. A key in the store would make every backup a write, which raises the
 revision, wakes watchers and fails when the quota is used up.
@@ -29,9 +29,11 @@ class LastBackup(Collector):
 
     Args:
         file: Keeps the time across restarts. With None, the time is kept only in memory.
+        created_at_ms: When the cluster was created. Until the first backup, the alert counts from that time.
     """
 
-    def __init__(self, backend: Backend, file: Path | None = None) -> None:
+    def __init__(self, backend: Backend, file: Path | None = None, *, created_at_ms: int = 0) -> None:
+        self._created_s = created_at_ms // 1000 or None
         self._backend = backend
         self._file = file
         self._saving = asyncio.Lock()
@@ -58,9 +60,11 @@ class LastBackup(Collector):
         return BackupRecordResponse()
 
     def collect(self) -> Iterator[Metric]:
-        """Yield the time. It has no sample before the first backup."""
-        description = "Unix time at which kv-admin backup last stored a backup of this cluster."
+        """Yield the times. The time of the last backup has no sample before the first backup."""
+        description = "Unix time at which kv-admin backup or archive last stored a backup of this cluster."
         yield GaugeMetricFamily("kvstore_last_backup_timestamp_seconds", description, value=self._time_s)
+        description = "Unix time at which this cluster was created or restored."
+        yield GaugeMetricFamily("kvstore_cluster_created_timestamp_seconds", description, value=self._created_s)
 
 
 def _save(file: Path, time_s: int) -> None:

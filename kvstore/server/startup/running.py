@@ -119,7 +119,7 @@ async def run_node(
     # Register this listener first, because listeners run in the order in which they were added. It checks whether the
     # newly applied slots diverge from a peer's history, and must do so before a watch shows them to a client.
     node.add_apply_listener(transport.on_applied)
-    last_backup = LastBackup(node, log.directory.last_backup)
+    last_backup = LastBackup(node, log.directory.last_backup, created_at_ms=membership.cluster.created_at_ms)
     port.metrics.register(last_backup)
     methods = all_methods(
         node,

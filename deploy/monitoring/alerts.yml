@@ -240,14 +240,16 @@ groups:
   - name: kvstore-backups
     rules:
       - alert: KvstoreBackupOverdue
-        # A node has the metric once `kv-admin backup` has stored a backup. `last_over_time` remembers nodes that are
-        # down or were replaced. The limit of 26 hours suits backups that are taken at least once a day.
+        # A node has the first metric once `kv-admin backup` or the archiver has stored a backup. Until then, the
+        # cluster's age counts. `last_over_time` remembers nodes that are down or were replaced. The limit of 26 hours
+        # suits backups that are taken at least once a day.
         expr: |
-          time() - max by (job, namespace) (
-            last_over_time(kvstore_last_backup_timestamp_seconds{job=~".*kvstore.*"}[7d])
+          time() - (
+            max by (job, namespace) (last_over_time(kvstore_last_backup_timestamp_seconds{job=~".*kvstore.*"}[7d]))
+            or max by (job, namespace) (kvstore_cluster_created_timestamp_seconds{job=~".*kvstore.*"})
           ) > 26 * 3600
         for: 10m
         labels: { severity: critical }
         annotations:
-          summary: "The last backup of cluster {{ $labels.job }} was stored {{ $value | humanizeDuration }} ago."
+          summary: "No backup of cluster {{ $labels.job }} has been stored for {{ $value | humanizeDuration }}."
           runbook: docs/operate/monitor.md#kvstorebackupoverdue

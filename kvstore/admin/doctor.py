@@ -47,6 +47,7 @@ _FOLDER_LIMITS: Final = {
 _VOLUME_FRACTION_MIN: Final = 0.9
 _EXPIRY_MIN_S: Final = 30 * 86400  # the remaining life of a certificate
 _CLOCK_OFFSET_MAX_S: Final = 1.0
+_BACKUP_AGE_MAX_S: Final = 26 * 3600  # as in the alert KvstoreBackupOverdue
 # How long a link between nodes may stay down before it is reported. This leaves time to reconnect: a node can need up
 # to 4 s to abandon a failed connection attempt and begin the next attempt.
 _LINK_DOWN_MAX_S: Final = 8
@@ -253,6 +254,7 @@ def diagnose(nodes: Sequence[NodeReport], members: Sequence[Member]) -> Iterator
     yield from _check_peer_tls(nodes, settings.get("--peer-tls-mode", {}))
     yield from _check_folders(nodes)
     yield from _check_sum_of_quotas(nodes)
+    yield from _check_backups(nodes)
     for node in nodes:
         for finding in _diagnose_node(node):
             yield finding._replace(problem=f"{node.endpoint}: {finding.problem}")
@@ -386,6 +388,17 @@ def _check_sum_of_quotas(nodes: Sequence[NodeReport]) -> Iterator[Finding]:
                 "lower the quotas, or raise both --quota-backend-bytes and --quota-index-bytes above their sum",
             )
             return
+
+
+def _check_backups(nodes: Sequence[NodeReport]) -> Iterator[Finding]:
+    backup_s = max((node.value("kvstore_last_backup_timestamp_seconds") for node in nodes), default=0)
+    since_s = backup_s or max((node.value("kvstore_cluster_created_timestamp_seconds") for node in nodes), default=0)
+    if since_s and (age_s := time.time() - since_s) > _BACKUP_AGE_MAX_S:
+        event = "the last backup was stored" if backup_s else "no backup is known, and the cluster was created"
+        yield Finding(
+            f"{event} {age_s / 3600:.0f} hours ago",
+            "schedule kv-admin backup or run kv-admin archive, and read its output; see docs/operate/backup.md",
+        )
 
 
 def describe_largest_prefixes(client: Client) -> str:

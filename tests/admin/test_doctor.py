@@ -3,8 +3,10 @@
 import json
 import re
 import tempfile
+import time
 from contextlib import suppress
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 from click.testing import CliRunner
@@ -43,6 +45,21 @@ def test_problem_is_found(metrics, problem):
     other = NodeReport("b:1", leader=1, samples=[Sample(name, labels, value) for name, value in metrics.items()])
     assert not list(diagnose([healthy], []))
     assert problem in str(list(diagnose([healthy, other], [])))
+
+
+@pytest.mark.slow
+@pytest.mark.kv_cluster(nodes=1)
+def test_cluster_without_a_recent_backup_is_reported(kv_cluster, tmp_path, monkeypatch):
+    def findings(*, hours_later: int) -> str:
+        with monkeypatch.context() as patch:
+            patch.setattr("kvstore.admin.doctor.time", SimpleNamespace(time=lambda: time.time() + hours_later * 3600))
+            return CliRunner().invoke(cli, ["doctor", kv_cluster.endpoint(1)]).output
+
+    assert "backup" not in findings(hours_later=25)
+    assert "no backup is known" in findings(hours_later=27)
+    assert CliRunner().invoke(cli, ["backup", kv_cluster.endpoint(1), str(tmp_path / "backup.db")]).exit_code == 0
+    assert "backup" not in findings(hours_later=25)
+    assert "last backup was stored 27 hours ago" in findings(hours_later=27)
 
 
 @pytest.mark.parametrize(("volume_mib", "used_mib", "count"), [(5256, 1000, 0), (4256, 1000, 1), (4256, 100, 0)])

@@ -117,6 +117,15 @@ SCENARIOS = [
     ("BackupOverdue", {"kvstore_last_backup_timestamp_seconds{}": "-100000"}),
     ("BackupOverdue", {"kvstore_last_backup_timestamp_seconds{}": "-100000 stale _"}),  # the node was replaced
     ("", {"kvstore_last_backup_timestamp_seconds{}": "-86400"}),
+    ("BackupOverdue", {"kvstore_cluster_created_timestamp_seconds{}": "-100000"}),
+    ("", {"kvstore_cluster_created_timestamp_seconds{}": "-86400"}),
+    (
+        "",
+        {
+            'kvstore_cluster_created_timestamp_seconds{pod="new"}': "-100000",
+            'kvstore_last_backup_timestamp_seconds{pod="old"}': "0",
+        },
+    ),
     (
         "",
         {

@@ -29,7 +29,7 @@ def doctor(*, endpoints: str, bundle: TextIO | None, timeout: float, credentials
     send them a password without TLS.
 
     The checks cover failure tolerance, links between nodes, state hashes, upgrades, differing settings, clocks, sync
-    latency, space, alarms, peer TLS and certificate expiry. The exit status is 1 if a problem is found.
+    latency, space, alarms, backups, peer TLS and certificate expiry. The exit status is 1 if a problem is found.
 
     The file that --bundle saves contains addresses, but no keys, values or secrets.
     """

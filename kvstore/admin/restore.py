@@ -1,8 +1,8 @@
 """Writes and verifies backup files, and restores a backup into a new data directory.
 
 A backup is the file that `etcdctl snapshot save` downloads: a snapshot, padding, and the SHA-256 of both. The snapshot
-is a series of *frames* (see `kvstore.peers.snapshot.stream`). The `state.db` of a node that stopped cleanly can be
-restored too.
+is a series of *frames* (see `kvstore.peers.snapshot.stream`). The `state.db` in the directory of a node that stopped
+cleanly can be restored too.
 
 Every node of a new cluster is restored from the same backup, and the cluster gets a new id when it bootstraps.
 `kvstore.state.restore` explains how the new cluster's first revision is chosen.
@@ -46,7 +46,7 @@ from kvstore.peers.snapshot.stream import (
     open_frame,
 )
 from kvstore.recovery.backup_origin import note_members_of_backup
-from kvstore.recovery.integrity import verify_rows
+from kvstore.recovery.integrity import has_shutdown_marker, verify_rows
 from kvstore.recovery.replica import load_configurations
 from kvstore.recovery.versions import refuse_outdated_state
 from kvstore.state.auth.access_control import read_auth_rows
@@ -334,22 +334,17 @@ def _refuse_wrong_file(source: BinaryIO, backup: Path) -> None:
 
 
 def _refuse_unclosed_database(backup: Path) -> None:
-    """Refuse the database of a running or killed node, whose last writes are in its WAL or in the acceptor log."""
+    """Refuse a database unless the files beside it show that its node has stopped cleanly.
+
+    The last writes of a running or killed node are in its WAL or in the acceptor log, and the database does not show
+    that it lacks them.
+    """
     database = backup.resolve()
-    wals = [Path(f"{database}-wal")]
-    if database.name == "state.db":
-        wals.append(database.with_name("acceptor.db-wal"))
-    if any(wal.exists() and wal.stat().st_size for wal in wals):
+    if database.name != "state.db" or not has_shutdown_marker(database):
         raise UnusableBackup(
-            f"{backup} is from a node that has not stopped cleanly, so it may lack writes; make a backup from the "
-            "node's whole directory with `kv-admin force-new-cluster DIR --to-backup FILE`"
-        )
-
-
-def _refuse_acceptor_log(connection: sqlite3.Connection, backup: Path) -> None:
-    if connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'promises'").fetchone():
-        raise UnusableBackup(
-            f"{backup} is an acceptor log, not a backup; use one from `kv-admin backup`, or a stopped node's state.db"
+            f"{backup} is not a backup, but a database that may lack its node's last writes; make a backup with "
+            "`kv-admin force-new-cluster DIR --to-backup FILE`, which also uses the log. DIR is the node's data "
+            "directory or, if that is lost, a new directory with this file as state.db"
         )
 
 
@@ -442,7 +437,6 @@ def _extract_database(
         with target.open("xb") as file:
             file.writelines(_read_chunks(source, digest, progress, trailer_bytes=0))
         with closing(sqlite3.connect(target)) as connection:
-            _refuse_acceptor_log(connection, backup)
             refuse_additions(connection)
             _check_database(connection)
             refuse_outdated_state(connection, backup)

@@ -247,9 +247,20 @@ def test_state_of_a_killed_node_is_not_taken_for_a_backup(sole_node: Path, tmp_p
     assert os.listdir(tmp_path / "new") == [RESTORE_MARKER]
 
 
-def test_restore_warns_of_a_state_that_was_copied_alone(sole_node: Path, tmp_path: Path) -> None:
-    result = admin("restore", shutil.copy(sole_node / "state.db", tmp_path), "--data-dir", tmp_path / "new")
-    assert "--to-backup" in result.output
+@pytest.mark.parametrize("name", ["state.db", "monday.db"])
+def test_state_that_was_copied_alone_is_refused_with_advice_that_works(sole_node: Path, tmp_path: Path, name) -> None:
+    (alone := tmp_path / "alone").mkdir()
+    copy = shutil.copy(sole_node / "state.db", alone / name)
+    for command in (("restore", copy, "--data-dir", tmp_path / "new"), ("export", copy, "key"), ("check", copy)):
+        result = admin(*command)
+        assert (result.exit_code != 0, "--to-backup" in result.output) == (True, True)
+
+    copy.rename(alone / "state.db")
+    for directory in (alone, sole_node):
+        assert admin("force-new-cluster", directory, "--to-backup", directory / "saved.db").exit_code == 0
+    assert admin("check", alone / "saved.db").exit_code == 0
+    assert admin("restore", sole_node / "saved.db", "--data-dir", tmp_path / "new").exit_code == 0
+    assert has_all_keys(tmp_path / "new")
 
 
 def read_files(directory: Path) -> dict[str, bytes]:

@@ -13,6 +13,7 @@ from kvproto.command_pb2 import CommandBatch, Entry
 from kvstore.admin.errors import AdminError, UnusableBackup
 from kvstore.admin.restore import restore, verify_backup, write_backup
 from kvstore.peers.snapshot.stream import FrameDecoder, FrameKind, open_frame
+from kvstore.recovery.integrity import mark_clean_shutdown
 from kvstore.state.database import schema
 from kvstore.state.database.connection import open_state
 from kvstore.state.database.tables import META
@@ -50,10 +51,12 @@ def contents(path: Path) -> tuple:
 @pytest.mark.long
 @pytest.mark.parametrize("seed", seeds([150], "bit-flips"))
 def test_damaged_backup(tmp_path, seed):
-    rng, backup, target = Random(seed), tmp_path / "backup", tmp_path / "restored"
+    (tmp_path / "node").mkdir()
+    rng, backup, target = Random(seed), tmp_path / "node/state.db", tmp_path / "restored"
     database = create_database(tmp_path / "state.db")
     expected = contents(tmp_path / "state.db")
     write_backup(tmp_path / "state.db", backup)
+    mark_clean_shutdown(backup)  # so that a database in its place is read too
     intact = backup.read_bytes()
     frames = list(FrameDecoder().feed(intact))
 
@@ -109,6 +112,7 @@ def test_backup_whose_schema_computes_is_refused(tmp_path, program, place):
     create_database(backup := tmp_path / "state.db")
     if place is None:
         alter(sqlite3.connect(backup, isolation_level=None))
+        mark_clean_shutdown(backup)
     else:
         write_backup(backup, backup := tmp_path / "backup")
         frames = FrameDecoder().feed(backup.read_bytes())

@@ -18,6 +18,7 @@ from kvstore.admin.restore import write_backup
 from kvstore.cli.admin import cli
 from kvstore.peers.snapshot.stream import FrameDecoder, FrameKind
 from kvstore.recovery.databases import open_log
+from kvstore.recovery.integrity import mark_clean_shutdown
 from kvstore.state.database.connection import open_state
 from kvstore.state.slots.unlogged import NOTHING_UNLOGGED
 from kvstore.state.store import Store
@@ -45,6 +46,7 @@ def backup(tmp_path: Path) -> Path:
         store.commit_to_sqlite(NOTHING_UNLOGGED)
     (path := tmp_path / "backups" / "backup.db").parent.mkdir()
     write_backup(tmp_path / "state.db", path)
+    mark_clean_shutdown(tmp_path / "state.db")
     return path
 
 
@@ -61,7 +63,8 @@ def test_intact_backup_is_described_wherever_it_comes_from(backup: Path, tmp_pat
 @pytest.mark.parametrize("content", ["backups/backup.db", "state.db"])
 @pytest.mark.parametrize("is_whole", [True, False])
 def test_nothing_is_written_beside_the_file_or_left_behind(backup, tmp_path, monkeypatch, content, is_whole) -> None:
-    backup.write_bytes((tmp_path / content).read_bytes()[: None if is_whole else 5000])
+    backup = tmp_path / content
+    backup.write_bytes(backup.read_bytes()[: None if is_whole else 5000])
     (scratch := tmp_path / "scratch").mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(scratch))
 
@@ -101,6 +104,8 @@ def test_flipped_bit_or_truncation_fails(backup: Path, stride: int) -> None:
 @pytest.mark.slow
 def test_other_files_fail_with_the_reason(backup: Path, tmp_path: Path) -> None:
     intact, database = backup.read_bytes(), (tmp_path / "state.db").read_bytes()
+    (tmp_path / "state.db").write_bytes(database.replace(b"value3", b"value9"))
+    assert "not a valid backup" in check(tmp_path / "state.db")["detail"]
     etcd_snapshot = bytes(16) + bytes.fromhex("edda0ced02000000") + bytes(32_000)  # bbolt's magic and version
     for content, reason in [
         (b"", "is empty"),
@@ -108,7 +113,7 @@ def test_other_files_fail_with_the_reason(backup: Path, tmp_path: Path) -> None:
         (intact[: len(intact) // 2], "incomplete"),
         (intact + b"\n", "SHA-256"),
         (intact * 2, "SHA-256"),
-        (database.replace(b"value3", b"value9"), "not a valid backup"),
+        (database, "--to-backup"),
         (etcd_snapshot, "import-etcd"),
     ]:
         backup.write_bytes(content)
@@ -124,7 +129,7 @@ def test_acceptor_log_is_not_called_corrupt(tmp_path: Path) -> None:
     open_log(tmp_path / "node", node_id=1, has_peers=False).close()
     result = check(tmp_path / "node" / "acceptor.db")
     assert not result["ok"]
-    assert "is an acceptor log" in result["detail"]
+    assert "--to-backup" in result["detail"]
 
 
 def test_full_disk_is_not_blamed_on_the_backup(backup: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -142,6 +147,7 @@ def test_backup_of_an_earlier_release_matches_its_data_directory(fixture: Path, 
     with tarfile.open(fixture) as tar:
         for name in ("backup.db", "data/state.db"):
             (tmp_path / Path(name).name).write_bytes(tar.extractfile(name).read())
+    mark_clean_shutdown(tmp_path / "state.db")
     saved, stopped = check(tmp_path / "backup.db"), check(tmp_path / "state.db")
     assert saved["ok"]
     assert (saved["revision"], saved["keys"]) == (stopped["revision"], stopped["keys"])

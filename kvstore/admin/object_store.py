@@ -29,7 +29,7 @@ from tenacity import RetryCallState, Retrying, retry_if_exception, wait_random_e
 from kvstore.admin.errors import AdminError, UnusableBackup, install_command
 from kvstore.admin.file_systems import BUCKET_SCHEMES, Directory, FsspecDirectory, LocalDirectory
 from kvstore.admin.file_systems import Version as Version  # noqa: PLC0414
-from kvstore.admin.remote.file_servers import ServerDirectory
+from kvstore.admin.remote.file_servers import Connection, ServerDirectory
 from kvstore.admin.remote.ftp import FtpConnection
 from kvstore.admin.remote.web import WebDirectory
 from kvstore.admin.scratch import scratch_directory
@@ -50,6 +50,8 @@ _JSON_BYTES_MAX: Final = 16 << 20
 
 # Matches the secrets in a URL: the password, which is between a colon and an @, and the query string.
 _SECRET: Final = re.compile(r"(?<=:)(?!//|:\w+://).*(?=@)|(?<=\?).*", re.DOTALL)
+# The user and the password of a server. A password may have a slash, unless its beginning could be a port.
+_LOGIN: Final = re.compile(r"([^/]*|[^/:\[]*:(?!\d*/)[^@]*)@")
 _WORD: Final = re.compile(r"[^\W_]+")
 
 
@@ -178,14 +180,29 @@ class Location:
         progress = partial(self._progress, "uploading a backup")
         with self._errors(name):
             self._directory.write(partial(self._retry, name), name, content, progress)
+        if isinstance(content, Path):
+            self._check_stored(name, content)
 
     def create(self, name: str, content: Path) -> bool:
         """Create a file. If it exists, leave it unchanged and return False."""
         progress = partial(self._progress, "uploading a backup")
-        with self._errors(name), suppress(FileExistsError):
-            self._directory.create(partial(self._retry, name), name, content, progress)
-            return True
-        return False
+        with self._errors(name):
+            try:
+                self._directory.create(partial(self._retry, name), name, content, progress)
+            except FileExistsError:
+                return False
+        self._check_stored(name, content)
+        return True
+
+    def _check_stored(self, name: str, content: Path) -> None:
+        """Compare the size of an uploaded object with what was sent. File servers' connections do that themselves."""
+        sent_bytes = content.stat().st_size
+        with suppress(StorageRefused):  # a backup job may be allowed only to write
+            if self.is_bucket and (stored_bytes := self.size(name) or 0) != sent_bytes:
+                raise StorageUnavailable(
+                    f"{self.describe(name)} has {stored_bytes} bytes, but {sent_bytes} were sent; do not rely on it. "
+                    "Check the server, any proxy in front of it, and that no other job writes to the same name"
+                )
 
     def delete(self, name: str) -> None:
         """Delete a file if it exists."""
@@ -277,9 +294,9 @@ def _open_directory(url: str) -> tuple[Directory, Path | None]:
         case "sftp" | "ssh":
             from kvstore.admin.remote.sftp import SftpConnection  # noqa: PLC0415  # paramiko is optional
 
-            return ServerDirectory(partial(SftpConnection, url), infer_storage_options(url)["path"]), None
+            return _open_server(SftpConnection, url), None
         case "ftp":
-            return ServerDirectory(partial(FtpConnection, url), infer_storage_options(url)["path"]), None
+            return _open_server(FtpConnection, url), None
         case "http" | "https":
             return WebDirectory(url), None
     # Behind a layer such as `simplecache::`, fsspec would share one connection between threads.
@@ -288,6 +305,16 @@ def _open_directory(url: str) -> tuple[Directory, Path | None]:
     file_system, root = fsspec.url_to_fs(url, use_listings_cache=False)
     kind = LocalDirectory if isinstance(file_system, LocalFileSystem) else FsspecDirectory
     return kind(file_system, root), _find_local_path(file_system, root)
+
+
+def _open_server(connect: Callable[[str, str, str], Connection], url: str) -> Directory:
+    """Split off the user and the password first, because a URL parser would end the host at a #, ? or / in them."""
+    scheme, _, address = url.partition("://")
+    user = password = ""
+    if login := _LOGIN.match(address):
+        user, _, password = login[1].partition(":")
+        url = f"{scheme}://{address[login.end() :]}"
+    return ServerDirectory(partial(connect, url, user, password), infer_storage_options(url)["path"])
 
 
 def _find_local_path(files: fsspec.AbstractFileSystem, path: str) -> Path | None:

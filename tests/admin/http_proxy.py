@@ -17,6 +17,7 @@ _ERRORS = {
     "404": (404, "NoSuchUpload"),
     "403": (403, "AccessDenied"),
     "expired": (400, "ExpiredToken"),
+    "bad digest": (400, "BadDigest"),
     "501": (501, "NotImplemented"),
 }
 # The status and body of each answer that comes from a gateway.
@@ -37,6 +38,7 @@ class Proxy(ThreadingHTTPServer):
         self.upstream = upstream.removeprefix("http://")
         self.url = f"http://127.0.0.1:{self.server_port}"
         self.fault: Callable[[str, str], str | None] = lambda _method, _path: None
+        self.refuses_conditions = False  # as Backblaze B2 does
         self.closed = Event()
         self.range_starts: list[int] = []  # the first byte of each request that has a Range header
 
@@ -60,6 +62,8 @@ class _Handler(BaseHTTPRequestHandler):
         if byte_range := self.headers.get("Range"):
             self.server.range_starts.append(int(byte_range.removeprefix("bytes=").partition("-")[0]))
         fault = self.server.fault(self.command, self.path)
+        if self.server.refuses_conditions and "If-None-Match" in self.headers:
+            fault = "501"
         if fault == "hang":
             self._hang()
             return

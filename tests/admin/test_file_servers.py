@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from unittest import mock
 
 import paramiko
 import pytest
@@ -113,6 +114,23 @@ def test_missing_files_and_unfinished_files(url, root):
 def test_wrong_password_is_refused_at_the_start(url):
     with pytest.raises(AdminError, match="Authentication failed"):
         Location(url.replace("secret", "wrong"))
+
+
+@pytest.mark.parametrize("password", ["a#b", "12#b", "a?b", "a/b", "a@b:c", "[a]", "a%23b"])
+def test_password_may_have_any_character(sftp, root, monkeypatch, password):
+    logins = []
+    monkeypatch.setattr(sftp, "check_auth_password", lambda *login: logins.append(login) or paramiko.AUTH_SUCCESSFUL)
+    Location(f"{sftp.url}/folder".replace("secret", password)).write("name", b"content")
+    assert (set(logins), os.listdir(root / "folder")) == ({("ada", password.replace("%23", "#"))}, ["name"])
+
+
+def test_work_for_known_hosts_grows_only_with_their_number(sftp, known_hosts, monkeypatch):
+    key = sftp.known_hosts_line().split(" ", 1)[1].strip()
+    others = [f"{paramiko.HostKeys.hash_host(f'host{number}')} {key}\n" for number in range(200)]
+    known_hosts.write_text("".join([*others, "|1|short|salt x y\n", sftp.known_hosts_line()]))
+    add = mock.create_autospec(paramiko.HostKeys.add, side_effect=paramiko.HostKeys.add)  # each call scans all entries
+    monkeypatch.setattr(paramiko.HostKeys, "add", add)
+    assert (Location(sftp.url).versions(), add.call_count) == ({}, 1)
 
 
 def test_file_that_may_not_be_read_is_not_called_missing(root):

@@ -327,6 +327,26 @@ def test_refusal_is_not_retried(proxy, url, fault):
 
 
 @needs_s3
+@pytest.mark.parametrize("megabytes", [1, 17])
+def test_part_that_was_damaged_on_its_way_is_sent_again(proxy, url, megabytes):
+    failed = fail_at_first(proxy, "bad digest", 1, "PUT")
+    Location(url).write("name", content := os.urandom(megabytes << 20))
+    assert (len(failed), Location(url).read("name") == content) == (1, True)
+
+
+@needs_s3
+def test_job_that_may_only_write_is_told_what_a_service_without_conditions_needs(kv_cluster, proxy, url):
+    command = f"backup {kv_cluster.endpoint(1)} {url}/backup.db"
+    proxy.fault = lambda method, _path: "403" if method == "GET" else None
+    assert run_commands(command.replace(".db", "-1.db"), timeout_s=WAIT_S)[0] == [0]
+    proxy.refuses_conditions = True
+    statuses, output = run_commands(command, timeout_s=WAIT_S)
+    assert (statuses, "GetObject" in output) == ([ExitCode.FAILED], True)
+    proxy.fault = lambda _method, _path: None
+    assert run_commands(command, f"check {url}/backup.db", timeout_s=WAIT_S)[0] == [0, 0]
+
+
+@needs_s3
 def test_empty_object_and_range_beyond_the_end(url):
     location = Location(url)
     location.write("name", b"")

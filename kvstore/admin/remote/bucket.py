@@ -5,7 +5,10 @@ a number of attempts, not after a time. Each request goes through the caller's `
 """
 
 import atexit
+import base64
+import hashlib
 import io
+import re
 import secrets
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
@@ -38,6 +41,9 @@ _ABORT_TIMEOUT_S: Final = 2.0  # short, because the process may have been told t
 _PART_BYTES = 8 << 20  # boto3 makes the parts larger if a file would have too many
 _UPLOAD_ID: Final = "?uploadId="  # stands between the file's name and the upload's id in the name of an unfinished file
 _NOT_FOUND_CODES: Final = ("NoSuchKey", "NoSuchBucket", "NoSuchUpload")
+# S3's answers to a request whose body was changed on its way.
+_CORRUPTED_CODES: Final = ("BadDigest", "IncompleteBody", "XAmzContentSHA256Mismatch", "XAmzContentChecksumMismatch")
+_AMAZON: Final = re.compile(r"https?://[^/]+\.(amazonaws\.com(\.cn)?|api\.aws)/?")
 # botocore does not wrap urllib3's errors while it reads the body of an error response to a download.
 _CUT_SHORT: Final = (IncompleteReadError, ResponseParserError, ProtocolError, ReadTimeoutError)
 
@@ -60,6 +66,10 @@ class _Client:
     def __init__(self, bucket: str) -> None:
         self.bucket = bucket
         session = boto3.Session()
+        # Over TLS, boto3 sends its checksum in the encoding `aws-chunked`. A server that does not know the encoding
+        # stores it as part of the object. So other servers than Amazon's get the header Content-MD5, which all know.
+        self._is_amazon = bool(_AMAZON.fullmatch(session.client("s3").meta.endpoint_url))
+        checksums = None if self._is_amazon else "when_required"
         self._by_timeout = {}  # botocore sets the timeout for a whole client
         for timeout_s in (FIRST_TIMEOUT_S, TIMEOUT_S, COMPLETION_TIMEOUT_S, _ABORT_TIMEOUT_S):
             config = Config(
@@ -67,6 +77,8 @@ class _Client:
                 read_timeout=timeout_s,
                 retries={"total_max_attempts": 1},
                 max_pool_connections=2 * CONCURRENCY,
+                request_checksum_calculation=checksums,
+                response_checksum_validation=checksums,
             )
             self._by_timeout[timeout_s] = session.client("s3", config=config)
         self.meta = self._by_timeout[TIMEOUT_S].meta
@@ -88,6 +100,11 @@ class _Client:
     def call(self, retry: Retry, method: str, *, timeout_s: float | None = None, **arguments: Any) -> Any:
         """Send a request until `retry` gives up."""
         timeouts_s = iter([FIRST_TIMEOUT_S])
+        if "Body" in arguments and not self._is_amazon:
+            digest = hashlib.md5(usedforsecurity=False)
+            while chunk := arguments["Body"].read(1 << 20):
+                digest.update(chunk)
+            arguments["ContentMD5"] = base64.b64encode(digest.digest()).decode()
 
         def attempt() -> Any:
             if "Body" in arguments:
@@ -113,10 +130,12 @@ class Bucket(Downloads):
         self._prefix = f"{path}/" if path else ""
 
     def is_transient(self, error: BaseException) -> bool:
-        """Return whether botocore would retry after `error`, or the response was cut short or was not from S3."""
+        """Return whether botocore would retry after `error`, a transfer was damaged, or the answer was not from S3."""
         if isinstance(error, ClientError):
             answer = SimpleNamespace(status_code=_status(error))
             if answer.status_code == HTTPStatus.TOO_MANY_REQUESTS:  # botocore retries it in its default mode
+                return True
+            if _code(error) in _CORRUPTED_CODES:
                 return True
             context = RetryContext(1, parsed_response=error.response, http_response=answer)
         elif isinstance(error, _CUT_SHORT) or is_network_failure(error):
@@ -191,6 +210,11 @@ class Bucket(Downloads):
         except ClientError as error:
             if _code(error) == "PreconditionFailed":
                 raise FileExistsError(name) from error
+            if _status(error) == HTTPStatus.NOT_IMPLEMENTED:
+                raise PermissionError(
+                    "this service cannot protect an existing object from being overwritten (If-None-Match), so the "
+                    "command must look first; grant it the permissions GetObject and ListBucket"
+                ) from error
             raise
 
     def delete(self, retry: Retry, name: str) -> None:

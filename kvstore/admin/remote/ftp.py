@@ -21,9 +21,12 @@ _BLOCK_BYTES: Final = 256 << 10
 class FtpConnection:
     """A connection to the server of an `ftp://` URL. fsspec opens it, so that its settings, such as `tls`, apply."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, user: str, password: str) -> None:
+        login = {name: value for name, value in (("username", user), ("password", password)) if value}
         try:
-            self._file_system, _ = fsspec.url_to_fs(url, use_listings_cache=False, timeout=file_servers.TIMEOUT_S)
+            self._file_system, _ = fsspec.url_to_fs(
+                url, use_listings_cache=False, timeout=file_servers.TIMEOUT_S, **login
+            )
         except (ftplib.error_temp, EOFError) as error:
             raise ConnectionError(str(error) or "the server has closed the connection") from error
         self._ftp: ftplib.FTP = self._file_system.ftp

@@ -25,13 +25,14 @@ logging.getLogger("paramiko").setLevel(logging.CRITICAL)
 
 
 class _KnownHosts(paramiko.MissingHostKeyPolicy):  # type: ignore[misc]
-    """The host keys in OpenSSH's files. Any other host is refused before it gets a password or data.
+    """The keys that OpenSSH's files list for `host`. An unknown host is refused before it gets a password or data.
 
     paramiko's own reader gives up on a whole file at a line that begins with `@cert-authority` or `@revoked`.
     """
 
-    def __init__(self) -> None:
-        self._entries: list[HostKeyEntry] = []
+    def __init__(self, host: str) -> None:
+        self._host = host
+        self._keys: list[paramiko.PKey] = []
         self._revoked: list[paramiko.PKey] = []
         for path in (_SYSTEM_KNOWN_HOSTS, os.path.expanduser(_USER_KNOWN_HOSTS)):
             with suppress(OSError), open(path, encoding="utf-8-sig", errors="replace") as file:
@@ -39,19 +40,24 @@ class _KnownHosts(paramiko.MissingHostKeyPolicy):  # type: ignore[misc]
                     self._read(line.split())
 
     def _read(self, words: list[str]) -> None:
-        with suppress(InvalidHostKey, paramiko.SSHException, ValueError):  # OpenSSH skips a malformed line too
+        # OpenSSH skips a malformed line too. paramiko asserts the length of a hashed name's salt.
+        with suppress(InvalidHostKey, paramiko.SSHException, ValueError, AssertionError):
             match words:
                 case ["@revoked", *fields] if entry := HostKeyEntry.from_line(" ".join(fields)):
                     self._revoked.append(entry.key)
-                case [names, *_] if names[0] not in "#@" and (entry := HostKeyEntry.from_line(" ".join(words))):
-                    self._entries.append(entry)
+                case [names, *_] if self._is_among(names) and (entry := HostKeyEntry.from_line(" ".join(words))):
+                    self._keys.append(entry.key)
+
+    def _is_among(self, names: str) -> bool:
+        if names.startswith("|1|") and names.count("|") == 3:
+            return bool(paramiko.HostKeys.hash_host(self._host, names) == names)
+        return not names.startswith("#") and self._host in names.split(",")
 
     def apply_to(self, client: paramiko.SSHClient, *, only: paramiko.PKey | None) -> None:
         client.set_missing_host_key_policy(self)
-        for entry in self._entries:
-            if entry.key not in self._revoked and (only is None or entry.key == only):
-                for name in entry.hostnames:
-                    client.get_host_keys().add(name, entry.key.get_name(), entry.key)
+        for key in self._keys:
+            if key not in self._revoked and (only is None or key == only):
+                client.get_host_keys().add(self._host, key.get_name(), key)
 
     def missing_host_key(self, _client: paramiko.SSHClient, hostname: str, key: paramiko.PKey) -> None:
         if key in self._revoked:
@@ -77,9 +83,10 @@ def _silence_prefetch_thread(file: paramiko.SFTPFile) -> None:
 
 
 class SftpConnection:
-    """A connection to the server of an `sftp://` URL, with the URL's password or with the user's SSH keys."""
+    """A connection to the server of an `sftp://` URL, with a password or with the user's SSH keys."""
 
-    def __init__(self, url: str) -> None:
+    def __init__(self, url: str, user: str, password: str) -> None:
+        self._user, self._password = unquote(user), unquote(password)
         try:
             self._connect(url)
         except paramiko.BadHostKeyException as mismatch:
@@ -92,13 +99,14 @@ class SftpConnection:
     def _connect(self, url: str, *, host_key: paramiko.PKey | None = None) -> None:
         parts = urlsplit(url)
         self._client = paramiko.SSHClient()
-        _KnownHosts().apply_to(self._client, only=host_key)
+        host = parts.hostname if parts.port in (None, 22) else f"[{parts.hostname}]:{parts.port}"
+        _KnownHosts(host or "").apply_to(self._client, only=host_key)
         try:
             self._client.connect(
                 parts.hostname,
                 parts.port or 22,
-                username=parts.username and unquote(parts.username),
-                password=parts.password and unquote(parts.password),
+                username=self._user or None,
+                password=self._password or None,
                 timeout=file_servers.TIMEOUT_S,
                 channel_timeout=file_servers.TIMEOUT_S,
             )

@@ -2,7 +2,7 @@
 
 A store can come back empty, or go back to an old copy of its disk. The next backup then lacks writes that the previous
 backup has, and must not replace it. A backup may replace only a backup that it *continues*: one that holds an earlier
-point in the same cluster's history.
+point in the same cluster's history. And a readable backup never goes to a destination that is encrypted.
 
 The client must not import the server, so this module repeats the few facts about the format that it needs. They are
 from `kvstore.peers.snapshot.stream`, `kvstore.state.slots.timeline` and `kvstore.api.maintenance.BackupTrailer`.
@@ -14,7 +14,7 @@ import os
 import secrets
 import struct
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final, NamedTuple, TypeAlias
 from zlib import crc32
@@ -55,14 +55,43 @@ class Position(NamedTuple):
         return self.cluster_id == older.cluster_id and self.applied_end >= end and last_runs == [*older.runs[-1:]]
 
 
-def position_at_risk(before: Position | None, after: Position | None, new: Position) -> Position | None:
-    """Return the position that the backup `new` must continue, given its target's positions around its download.
+class Replacement:
+    """Applies this module's rules to one file that a new backup is to replace. Create it before the download begins.
 
-    A backup of the same cluster that appears during the download may rightly be newer, and is replaced. Any other file
-    that appears is treated like an old file.
+    Args:
+        where: The file's path or URL.
+        find: Returns the position of the backup that is in the file now, or None if there is none.
+        is_encrypted: Whether the new backup is encrypted.
+
+    Raises:
+        FileExistsError: If the file is encrypted or is named `*.age`, and the new backup is not encrypted.
     """
-    is_foreign = after is not None and after.cluster_id != new.cluster_id
-    return after if is_foreign else before
+
+    def __init__(self, where: str, find: Callable[[], Position | None], *, is_encrypted: bool) -> None:
+        self._where = where
+        self._find = find
+        self._is_encrypted = is_encrypted
+        self._before = self._look()
+
+    def _look(self) -> Position | None:
+        position = self._find()
+        if not self._is_encrypted:
+            refuse_encrypted(self._where, position)
+        return position
+
+    def keep_unless_continued(self, new: Position, set_aside: Callable[[], str], warn: Callable[[str], None]) -> None:
+        """Keep the old backup unless the downloaded backup `new` continues it. The caller then replaces the file.
+
+        Args:
+            set_aside: Renames or copies the old backup to a name from `name_to_keep`, and returns where it is now.
+        """
+        # A backup of the same cluster that has appeared during the download may rightly be newer, and is replaced. Any
+        # other file that has appeared is treated like an old file.
+        after = self._look()
+        old = after if after is not None and after.cluster_id != new.cluster_id else self._before
+        if old is not None and not new.continues(old):
+            with suppress(FileNotFoundError):  # another backup of the same cluster has just renamed it
+                warn(_describe_kept(set_aside(), old, new))
 
 
 def read_position(read: ReadRange, size_bytes: int) -> Position:
@@ -121,15 +150,16 @@ def find_position(path: Path) -> Position | None:
         return Position()
 
 
-def refuse_encrypted(where: str, old: Position | None) -> None:
-    """Raise `FileExistsError` if an unencrypted backup is about to take the place of the encrypted backup `old`.
+def refuse_encrypted(where: str, old: Position | None = None) -> None:
+    """Raise `FileExistsError` if the file `where` is encrypted, as its name or its position `old` shows.
 
-    Whoever encrypted the old backup does not trust its storage with the keys.
+    Call this before an unencrypted backup takes the place of that file. Whoever chose to encrypt does not trust the
+    storage with the keys.
     """
-    if old is not None and old.is_encrypted:
+    if where.lower().endswith(".age") or (old is not None and old.is_encrypted):
         reason = (
-            "the file is encrypted, and the new backup would not be; "
-            "use `kv-admin backup` with --encrypt-to, or choose another file"
+            "this place is for encrypted backups, and the new backup would be readable; "
+            "use `kv-admin backup` with --encrypt-to, or save the backup elsewhere, under a name without .age"
         )
         raise FileExistsError(errno.EEXIST, reason, where)
 
@@ -140,7 +170,7 @@ def name_to_keep(name: str) -> str:
     return f"{stem}.kept-{secrets.token_hex(4)}{suffix}"
 
 
-def describe_kept(where: str, old: Position, new: Position) -> str:
+def _describe_kept(where: str, old: Position, new: Position) -> str:
     """Return the message which says that the backup at position `old` was kept as `where`."""
     if old.is_encrypted and not old.revision:
         return f"kept the previous file as {where}, because it is encrypted, and no manifest shows which writes it has"

@@ -8,18 +8,18 @@ import re
 import shutil
 import sys
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
-from typing import IO, NamedTuple
+from typing import IO, Final, NamedTuple
 
-from kvclient import Client
+from kvclient import Client, KvError
+from kvclient.errors import Code
 from kvcommon.backup_files import (
     TRAILER_BYTES,
     Position,
-    describe_kept,
+    Replacement,
     find_position,
     name_to_keep,
-    position_at_risk,
     read_position,
     refuse_encrypted,
 )
@@ -37,6 +37,8 @@ from kvstore.peers.snapshot.stream import FrameDecoder, FrameKind, InvalidSnapsh
 from kvstore.system import platform
 from kvstore.system.sqlite import is_database
 from kvstore.system.volumes import require_mounted
+
+_RECORD_TIMEOUT_S: Final = 3.0  # a member that is down delays the caller by this long
 
 
 class Backup(NamedTuple):
@@ -80,7 +82,15 @@ class BackupJob:
         return self._upload(folder, name)
 
     def save_in(self, folder: Location) -> tuple[str, Backup]:
-        """Save a backup in `folder` under a new name, and return the name too."""
+        """Save a backup in `folder` under a new name, and return the name too.
+
+        Raises:
+            OSError: If the folder has an encrypted backup, and the new backup would not be encrypted.
+        """
+        if not self._recipients:
+            for old in folder.versions():
+                if ".db" in old and old.endswith(".age"):
+                    refuse_encrypted(folder.describe(old), Position(is_encrypted=True))
         name = new_backup_name(is_encrypted=bool(self._recipients))
         if folder.local_path is None:
             with temporary_file() as path:
@@ -108,25 +118,27 @@ class BackupJob:
         return backup
 
     def _upload(self, folder: Location, name: str) -> Backup:
-        old = refusal = None
-        try:
-            old = find_stored_position(folder, name)
-        except StorageRefused as error:  # a backup job may be allowed only to write, which is enough for a new name
-            refusal = error
-        if not self._recipients:
-            refuse_encrypted(folder.describe(name), old)
+        refusal = None
 
+        def find() -> Position | None:
+            nonlocal refusal
+            try:
+                return find_stored_position(folder, name)
+            except StorageRefused as error:  # a backup job may be allowed only to write, which is enough for a new name
+                refusal = error
+                return None
+
+        def set_aside() -> str:
+            kept = name_to_keep(name)
+            with folder.fetched(name) as copy:
+                folder.write(kept, copy)
+            _write_manifest(folder, kept, read_manifest(folder, name))
+            return folder.describe(kept)
+
+        replacement = Replacement(folder.describe(name), find, is_encrypted=bool(self._recipients))
         with temporary_file() as path:
             backup = self._download(path)
-            if refusal is None:
-                old = position_at_risk(old, find_stored_position(folder, name), backup.position)
-            if old is not None and not backup.position.continues(old):
-                kept = name_to_keep(name)
-                with folder.fetched(name) as copy:
-                    folder.write(kept, copy)
-                if old.is_encrypted:
-                    _write_manifest(folder, kept, read_manifest(folder, name))
-                self._warn(describe_kept(folder.describe(kept), old, backup.position))
+            replacement.keep_unless_continued(backup.position, set_aside, self._warn)
             if refusal is None:
                 folder.write(name, path)
             elif not folder.create(name, path):
@@ -146,9 +158,15 @@ class BackupJob:
         return Backup(find_position(path) or Position(), size_bytes)
 
     def _download_encrypted(self, path: Path) -> Backup:
+        def set_aside() -> str:
+            _, old_manifest = _read_local(path)
+            kept = path.rename(path.with_name(name_to_keep(path.name)))
+            _write_manifest(Location(str(path.parent)), kept.name, old_manifest)
+            return str(kept)
+
         remove_abandoned(path.parent, f"{re.escape(path.name)}({re.escape(MANIFEST_SUFFIX)})?")
         with PartialFile(path) as part:
-            before, _ = _read_local(path)
+            replacement = Replacement(str(path), lambda: _read_local(path)[0], is_encrypted=True)
             with _EncryptedDownload(part.file, self._recipients) as download:
                 self._client.maintenance.download_snapshot(
                     download.write, restart=download.restart, progress=self._show_download
@@ -156,20 +174,22 @@ class BackupJob:
             part.file.flush()
             platform.fsync(part.file.fileno())
             manifest = download.manifest()
-
-            after, old_manifest = _read_local(path)
-            old = position_at_risk(before, after, manifest.position)
-            if old is not None and not manifest.position.continues(old):
-                with suppress(FileNotFoundError):  # another backup of the same cluster has just renamed it
-                    kept = path.rename(path.with_name(name_to_keep(path.name)))
-                    _write_manifest(Location(str(path.parent)), kept.name, old_manifest)
-                    self._warn(describe_kept(str(kept), old, manifest.position))
+            replacement.keep_unless_continued(manifest.position, set_aside, self._warn)
             part.publish()
         sync_directory(path.parent)
         return Backup(manifest.position, manifest.size_bytes, manifest)
 
     def _show_download(self, done_bytes: int, remaining_bytes: int) -> None:
         self._progress("downloading a snapshot", done_bytes, done_bytes + remaining_bytes)
+
+
+def record_backup(client: Client, cluster_id: int, warn: Warn) -> None:
+    """Tell the nodes that a backup is stored. A failure is only a warning, because the backup is safe."""
+    try:
+        client.maintenance.record_backup(cluster_id, timeout=_RECORD_TIMEOUT_S)
+    except KvError as error:
+        if error.code is not Code.UNIMPLEMENTED:  # nodes of an earlier release have no metric to set
+            warn(f"the backup is saved, but no node has recorded that, so KvstoreBackupOverdue may fire: {error}")
 
 
 def _check_replaceable(path: Path) -> None:

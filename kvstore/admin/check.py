@@ -127,17 +127,20 @@ def check_backup(
     )
 
 
-def check_age(backup: BackupStatus, age_max: timedelta) -> CheckResult:
-    """Check that a backup is known to have been taken within the last `age_max`."""
-    if backup.taken is None:
+def check_age(taken: str | None, age_max: timedelta) -> CheckResult:
+    """Check that a backup's ISO 8601 time `taken` is known, and within the last `age_max`."""
+    if taken is None:
         return CheckResult(name="age", ok=False, detail="the backup does not record when it was taken")
-    age = timedelta(seconds=round((datetime.now(UTC) - datetime.fromisoformat(backup.taken)).total_seconds()))
+    age = timedelta(seconds=round((datetime.now(UTC) - datetime.fromisoformat(taken)).total_seconds()))
     # A backup from the future would otherwise pass for years.
     if age < -_CLOCK_OFFSET_MAX:
         detail = f"the backup's time is {-age} in the future; correct the clock of this machine or of the nodes"
         return CheckResult(name="age", ok=False, detail=detail)
     if age > age_max:
-        detail = f"the backup is {age} old, and the limit is {age_max}; check the job that takes backups"
+        detail = (
+            f"the backup is {age} old, and the limit is {age_max}; check the job that takes backups, or if the "
+            "backup's cluster no longer exists, move its backups to another folder"
+        )
         return CheckResult(name="age", ok=False, detail=detail)
     return CheckResult(name="age", ok=True, detail=f"the backup is {max(age, timedelta())} old")
 

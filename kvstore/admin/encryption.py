@@ -7,12 +7,15 @@ that decrypts. `kvstore.cli.admin.options` has the options `--encrypt-to` and `-
 import importlib
 import io
 import os
+import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import ModuleType
 from typing import IO, Any, Final, Protocol, TypeAlias
 
+from cryptography.exceptions import InvalidTag, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import serialization
 from kvcommon.backup_files import AGE_MAGIC
 from kvcommon.limits import read_limited
 
@@ -24,7 +27,12 @@ from kvstore.system.threads import start_in_own_thread
 Recipients: TypeAlias = Sequence[Any]
 Identities: TypeAlias = Sequence[Any]
 
-_IDENTITY_FILE_BYTES_MAX: Final = 1 << 20
+_KEY_FILE_BYTES_MAX: Final = 1 << 20
+_PUBLIC_KEY: Final = re.compile(r"age1\w{58}|AAAA[BC]3Nza")  # how the keys of age and of SSH begin
+_POST_QUANTUM: Final = (
+    "post-quantum keys, which age-keygen makes from version 1.4, are not supported; "
+    "create a key with `age-keygen -pq=false`, or with `ssh-keygen -t ed25519`"
+)
 _PIPE_BYTES: Final = 1 << 16
 
 
@@ -46,39 +54,69 @@ def _pyrage() -> ModuleType:
         raise AdminError(f"encryption needs the package's extra `age`; run {install_command('age')}") from None
 
 
-def parse_recipient(text: str) -> Any:
-    """Return the recipient for an age or SSH public key, or raise `ValueError`."""
+def read_key_file(file: IO[bytes]) -> str:
+    """Return the text of a file with keys."""
+    data = read_limited(file, limit_bytes=_KEY_FILE_BYTES_MAX, subject="the file of keys")
+    # Windows PowerShell saves redirected output as UTF-16.
+    return data.decode("utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig", errors="replace")
+
+
+def _key_lines(text: str) -> list[str]:
+    return [line for line in map(str.strip, text.splitlines()) if not line.startswith("#")]
+
+
+def parse_recipients(text: str) -> list[Any]:
+    """Return the recipients for the age or SSH public keys in `text`, one on each line, or raise `ValueError`."""
     age = _pyrage()
-    text = text.strip()
-    try:
-        return (age.ssh if text.startswith("ssh-") else age.x25519).Recipient.from_str(text)
-    except age.RecipientError:
-        # Do not quote the text, which may be a private key.
-        raise ValueError(
-            "expected a public key, such as age1... or 'ssh-ed25519 AAAA...'; "
-            "`age-keygen -y FILE` prints the public key of an identity file"
-        ) from None
+    lines = list(filter(None, _key_lines(text)))
+    if any(line.startswith("age1pq1") for line in lines):
+        raise ValueError(_POST_QUANTUM)
+    # pyrage would take a key that follows an SSH key on its line for a comment.
+    if any(len(_PUBLIC_KEY.findall(line)) > 1 for line in lines):
+        raise ValueError("a line has several public keys; put each key on a line of its own")
+    with suppress(age.RecipientError):
+        if lines:
+            return [(age.ssh if line.startswith("ssh-") else age.x25519).Recipient.from_str(line) for line in lines]
+    # Do not quote the text, which may be a private key.
+    raise ValueError(
+        "expected public keys, such as age1... or 'ssh-ed25519 AAAA...', or a file with one on each line; "
+        "`age-keygen -y FILE` prints the public key of an identity file"
+    )
 
 
-def read_identities(file: IO[bytes]) -> list[Any]:
+def parse_identities(text: str, ask_passphrase: Callable[[], str]) -> list[Any]:
     """Return the identities in a file from `age-keygen` or in an SSH private key, or raise `ValueError`."""
     age = _pyrage()
-    data = read_limited(file, limit_bytes=_IDENTITY_FILE_BYTES_MAX, subject="the identity file")
-    # Windows PowerShell saves redirected output as UTF-16.
-    text = data.decode("utf-16" if data.startswith((b"\xff\xfe", b"\xfe\xff")) else "utf-8-sig", errors="replace")
-    lines = [line for line in map(str.strip, text.splitlines()) if line and not line.startswith("#")]
-    problem = (
-        "expected a private key without a passphrase: a file from age-keygen, or an SSH key. "
+    text = "\n".join(_key_lines(text)).strip()
+    with suppress(age.IdentityError):
+        if re.match(r"-----BEGIN [A-Z ]*PRIVATE KEY", text):
+            return [age.ssh.Identity.from_buffer(_unlock_ssh_key(text.encode(), ask_passphrase))]
+        # A key that cannot be a recipient here is of no use, but the file's other keys may be.
+        if keys := [key for key in text.split() if not key.startswith(("AGE-SECRET-KEY-PQ-", "AGE-PLUGIN-"))]:
+            return [age.x25519.Identity.from_str(key) for key in keys]
+        if "AGE-SECRET-KEY-PQ-" in text:
+            raise ValueError(_POST_QUANTUM)
+    raise ValueError(
+        "expected a private key: a file from age-keygen, or an SSH key of the type ed25519 or RSA. "
         "For an age key with a passphrase, use --identity <(age --decrypt FILE)"
     )
-    if not lines:
-        raise ValueError(problem)
+
+
+def _unlock_ssh_key(key: bytes, ask_passphrase: Callable[[], str]) -> bytes:
+    """Return a private key in OpenSSH's format and without a passphrase, which is the form that pyrage reads."""
+    load = serialization.load_ssh_private_key if b"BEGIN OPENSSH" in key else serialization.load_pem_private_key
     try:
-        if lines[0].startswith("-----BEGIN"):
-            return [age.ssh.Identity.from_buffer("\n".join([*lines, ""]).encode())]
-        return [age.x25519.Identity.from_str(line) for line in lines]
-    except age.IdentityError:
-        raise ValueError(problem) from None
+        try:
+            unlocked = load(key, None)
+        except TypeError:  # it has a passphrase
+            unlocked = load(key, ask_passphrase().encode())
+        form = serialization.PrivateFormat.OpenSSH
+        return unlocked.private_bytes(serialization.Encoding.PEM, form, serialization.NoEncryption())
+    except (ValueError, TypeError, OSError, UnsupportedAlgorithm, InvalidTag):
+        raise ValueError(
+            "cannot read the SSH key. If it has a passphrase, type that correctly at a terminal, or give a copy of "
+            "the key from which `ssh-keygen -p -N '' -f COPY` has removed the passphrase"
+        ) from None
 
 
 def is_encrypted(start: bytes) -> bool:

@@ -27,7 +27,7 @@ from kvstore.admin.object_store import Location, StorageRefused, StorageUnavaila
 from kvstore.admin.restore import verify_backup
 from kvstore.system.sqlite import SNAPSHOT_MAGIC
 
-_NAME: Final = re.compile(r"kvstore-(\d{8}T\d{6}Z)((-[0-9a-f]{16})?-[0-9a-f]{8})?\.db(\.age)?")
+_NAME: Final = re.compile(r"kvstore-(\d{8}T\d{6}Z)(?:(?:-([0-9a-f]{16}))?-[0-9a-f]{8})?\.db(\.age)?")
 _TIME: Final = "%Y%m%dT%H%M%SZ"
 _ABANDONED_AFTER_S: Final = 24 * 3600  # remote storage has no locks, so only its age shows that an upload has ended
 
@@ -105,6 +105,20 @@ def find_newest(folder: Location) -> list[StoredBackup]:
         if not backup.position.applied_end or not any(later.position.continues(backup.position) for later in newest):
             newest.append(backup)
     return sorted(newest, key=lambda each: each.time_ms, reverse=True)
+
+
+def find_newest_of_each_cluster(folder: Location) -> list[StoredBackup]:
+    """Return the latest result of `find_newest` for each cluster, latest first.
+
+    A backup that does not show its cluster is included only if it is the latest of all.
+    """
+    by_cluster: dict[int, StoredBackup] = {}
+    for backup in find_newest(folder):
+        match = _NAME.fullmatch(backup.name)
+        cluster_id = backup.position.cluster_id or int((match and match[2]) or "0", 16)
+        if cluster_id or not by_cluster:
+            by_cluster.setdefault(cluster_id, backup)
+    return list(by_cluster.values())
 
 
 def _looks_like_backup(folder: Location, name: str, position: Position) -> bool:

@@ -6,18 +6,21 @@ import json
 import os
 import subprocess
 import sys
+import threading
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 from kvclient import Client
 from kvclient.api import maintenance
 from kvclient.errors import Code
 from kvcommon.backup_files import AGE_MAGIC
 from pyrage import x25519
 
-from kvstore.admin.encryption import encrypting, parse_recipient
+from kvstore.admin.encryption import encrypting, parse_recipients
 from kvstore.admin.manifest import MANIFEST_SUFFIX
 from kvstore.system import platform
 from tests.admin.test_replaced_backups import replace_disk, write
@@ -37,6 +40,13 @@ def new_key(file: Path) -> Key:
     identity = x25519.Identity.generate()
     file.write_text(f"# public key: {identity.to_public()}\n{identity}\n")
     return Key(file, f"--encrypt-to={identity.to_public()}", f"--identity={file}")
+
+
+def new_ssh_key(file: Path) -> str:
+    """Save a private key, and return its public key."""
+    key = Ed25519PrivateKey.generate()
+    file.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.OpenSSH, NoEncryption()))
+    return f"{key.public_key().public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH).decode()} ada@example.com"
 
 
 @pytest.fixture(autouse=True)
@@ -125,6 +135,7 @@ def test_missing_extra_is_named(key, file, monkeypatch):
 @pytest.mark.parametrize("is_url", [False, True])
 @pytest.mark.parametrize("loss", ["store", "manifest", "stale manifest"])
 def test_backup_is_replaced_only_if_it_is_known_to_be_continued(kv_cluster, key, file, is_url, loss):
+    file = file.with_name("backup.db")
     target, manifest = file.as_uri() if is_url else file, Path(f"{file}{MANIFEST_SUFFIX}")
     back_up(kv_cluster, target)
     back_up(kv_cluster, target, key.encrypt_to)
@@ -142,11 +153,12 @@ def test_backup_is_replaced_only_if_it_is_known_to_be_continued(kv_cluster, key,
         manifest.write_bytes(first_manifest)
     output = back_up(kv_cluster, target, key.encrypt_to).output
     back_up(kv_cluster, target, key.encrypt_to)
-    (kept,) = file.parent.glob("*.kept-*.age")
+    (kept,) = file.parent.glob("*.kept-*.db")
     assert (kept.read_bytes(), kept.name in output) == (good, True)
 
 
 def test_plain_backup_does_not_take_the_place_of_an_encrypted_backup(kv_cluster, kv_client, key, file):
+    file = file.with_name("backup.db")
     back_up(kv_cluster, file, key.encrypt_to)
     before = {path: path.read_bytes() for path in file.parent.iterdir()}
     with pytest.raises(FileExistsError):
@@ -154,6 +166,81 @@ def test_plain_backup_does_not_take_the_place_of_an_encrypted_backup(kv_cluster,
     for target in (file, file.as_uri()):
         assert admin("backup", kv_cluster.endpoint(1), target).exit_code == 3
     assert {path: path.read_bytes() for path in file.parent.iterdir()} == before
+
+
+def test_plain_backup_does_not_get_the_name_of_an_encrypted_backup(kv_cluster, kv_client, file):
+    with pytest.raises(FileExistsError):
+        kv_client.maintenance.snapshot(file)
+    for command in (
+        ["backup", kv_cluster.endpoint(1), file],
+        ["backup", kv_cluster.endpoint(1), file.as_uri()],
+        ["import-etcd", kv_cluster.endpoint(1), file],
+        ["force-new-cluster", kv_cluster.node_dir(1), "--to-backup", file],
+    ):
+        result = admin(*command)
+        assert (result.exit_code, "--encrypt-to" in result.output, os.listdir(file.parent)) == (3, True, [])
+
+
+@pytest.mark.parametrize("form", ["lines", "file"])
+def test_every_key_of_a_list_decrypts(kv_cluster, key, file, form):
+    ssh_keys = [new_ssh_key(key.file.with_name(name)) for name in "ab"]
+    text = "\r\n".join(["# our keys", *ssh_keys, "", key.encrypt_to.partition("=")[2]])
+    (listing := key.file.with_name("recipients")).write_text(text)
+    back_up(kv_cluster, file, "--encrypt-to", text if form == "lines" else listing)
+    for name in ("a", "b", key.file.name):
+        assert admin("check", file, "--identity", key.file.with_name(name)).exit_code == 0
+
+    for unusable in (" ".join(ssh_keys), "".join(ssh_keys), f"{ssh_keys[0]}\nage1typo", "# nobody"):
+        listing.write_text(unusable)
+        assert (
+            admin("backup", "127.0.0.1:1", file, "--encrypt-to", unusable if form == "lines" else listing).exit_code
+            == 2
+        )
+
+
+def test_post_quantum_key_is_named_and_spoils_no_other_key(kv_cluster, key, file):
+    back_up(kv_cluster, file, key.encrypt_to)
+    post_quantum = f"AGE-SECRET-KEY-PQ-1{'Q' * 58}\n"
+    key.file.write_text(post_quantum + key.file.read_text())
+    assert admin("check", file, key.identity).exit_code == 0
+    key.file.write_text(post_quantum)
+    for result in (admin("check", file, key.identity), admin("backup", "127.0.0.1:1", file, "--encrypt-to=age1pq1qq")):
+        assert (result.exit_code, "-pq=false" in result.output) == (2, True)
+
+
+@pytest.mark.e2e
+@pytest.mark.needs("ssh-keygen")
+@pytest.mark.parametrize("kind", ["-t ed25519", "-t rsa -b 2048 -m PEM", "-t rsa -b 2048 -m PKCS8"])
+def test_ssh_key_with_a_passphrase_restores(kv_cluster, file, kind):
+    key = file.with_name("key")
+    subprocess.run(["ssh-keygen", "-q", *kind.split(), "-N", "open sesame", "-f", key], check=True)
+    back_up(kv_cluster, file, "--encrypt-to", key.with_suffix(".pub").read_text())
+    check = [sys.executable, "-m", "kvstore.cli.admin", "check", "-", "--identity", key]
+    run = partial(subprocess.run, input=file.read_bytes(), capture_output=True, start_new_session=True, timeout=WAIT_S)
+
+    def type_at_the_prompt(passphrase: bytes) -> int:
+        keyboard, terminal = os.openpty()
+
+        def answer() -> None:
+            os.read(keyboard, 100)
+            os.write(keyboard, passphrase + b"\n")
+
+        # The first terminal that the leader of a session opens becomes its controlling terminal.
+        command = ["sh", "-c", 'exec "$@" 3<>"$0"', os.ttyname(terminal), *check]
+        typist = threading.Thread(target=answer, daemon=True)
+        typist.start()
+        try:
+            return run(command).returncode
+        finally:
+            os.write(terminal, b"\n")
+            typist.join()
+            os.close(keyboard)
+            os.close(terminal)
+
+    assert (type_at_the_prompt(b"open sesame"), type_at_the_prompt(b"wrong")) == (0, 2)
+    assert b"ssh-keygen -p" in run(check).stderr
+    subprocess.run(["ssh-keygen", "-q", "-p", "-P", "open sesame", "-N", "", "-f", key], check=True)
+    assert run(check).returncode == 0
 
 
 def test_download_that_begins_again_gives_an_intact_backup(kv_cluster, key, file, monkeypatch):
@@ -176,7 +263,7 @@ def test_full_disk_is_reported_even_in_the_last_write(key, size_bytes):
         def write(self, _data):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    recipients = [parse_recipient(key.encrypt_to.partition("=")[2])]
+    recipients = parse_recipients(key.encrypt_to.partition("=")[2])
     with pytest.raises(OSError, match="No space"), encrypting(FullDisk(), recipients) as stream:
         stream.write(bytes(size_bytes))
 

@@ -6,6 +6,7 @@ import time
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from urllib.request import urlopen
 
@@ -15,7 +16,7 @@ from kvclient import Client, KvError
 
 from kvstore.admin.manifest import MANIFEST_SUFFIX
 from kvstore.admin.object_store import Location, StorageRefused
-from kvstore.admin.retention import list_backups
+from kvstore.admin.retention import find_newest, list_backups
 from tests.admin.archives import foreign_backup
 from tests.admin.test_encrypted_backups import back_up, new_key
 from tests.admin.test_replaced_backups import replace_disk, write
@@ -69,6 +70,89 @@ def test_only_superseded_backups_expire_and_the_newest_is_checked(kv_cluster, ur
     assert (result.exit_code, newer[1] in json.loads(result.stdout)[0]["detail"]) == (0, True)
 
 
+def test_folder_that_is_encrypted_stays_encrypted(kv_cluster, url, tmp_path_factory):
+    key, folder = new_key(tmp_path_factory.mktemp("keys") / "key.txt"), Location(url)
+    back_up(kv_cluster, url, "--keep=1")
+    back_up(kv_cluster, url, "--keep=1", key.encrypt_to)
+    before = folder.versions()
+    for _ in ("the same cluster", "its successor"):
+        result = admin("backup", kv_cluster.endpoint(1), url, "--keep=1")
+        assert (result.exit_code, "--encrypt-to" in result.output, folder.versions()) == (3, True, before)
+        replace_disk(kv_cluster)
+
+
+def test_age_of_an_encrypted_backup_is_checked_without_the_key(kv_cluster, url, tmp_path_factory):
+    key, folder = new_key(tmp_path_factory.mktemp("keys") / "key.txt"), Location(url)
+    back_up(kv_cluster, url, "--keep=1", key.encrypt_to)
+    assert admin("check", url, "--max-age=1h").exit_code == 0
+    (name,) = list_backups(folder)
+    intact = folder.read(name)
+    for damaged in (intact[:-1], intact[:5000] + bytes([intact[5000] ^ 1]) + intact[5001:]):
+        folder.write(name, damaged)
+        assert admin("check", url, "--max-age=1h").exit_code == 1
+
+
+def test_each_cluster_in_a_folder_needs_a_recent_backup(kv_cluster, url, monkeypatch):
+    back_up(kv_cluster, url, "--keep=1")
+    (older,) = list_backups(folder := Location(url))
+    replace_disk(kv_cluster)
+    back_up(kv_cluster, url, "--keep=1")
+    newer = find_newest(folder)[0]
+    now = datetime.fromtimestamp(newer.time_ms / 1000, UTC)
+    # The limit lies between the two backups. Ages are rounded to seconds.
+    now += timedelta(hours=1, milliseconds=499)
+    monkeypatch.setattr(
+        "kvstore.admin.check.datetime", SimpleNamespace(now=lambda _: now, fromisoformat=datetime.fromisoformat)
+    )
+    assert [admin("check", url, f"--max-age={age}").exit_code for age in ("1h", "2h")] == [1, 0]
+    folder.delete(older)
+    assert admin("check", url, "--max-age=1h").exit_code == 0
+
+
+def test_export_takes_the_newest_backup_but_does_not_choose_among_clusters(kv_cluster, kv_client, url):
+    for value in ("old", "new"):
+        kv_client.put("shop/limit", value)
+        back_up(kv_cluster, url, "--keep=2")
+    assert json.loads(admin("export", url, "shop").stdout)["value"] == "new"
+    replace_disk(kv_cluster)
+    back_up(kv_cluster, url, "--keep=2")
+    result = admin("export", url, "shop")
+    assert (result.exit_code, result.stdout) == (3, "")
+
+
+def test_object_of_another_size_than_was_sent_fails_and_expires_nothing(kv_cluster, directory, monkeypatch):
+    url = f"memory://{directory.name}"
+    back_up(kv_cluster, url, "--keep=1")
+    (good,) = list_backups(Location(url))
+    files = fsspec.filesystem("memory")
+    monkeypatch.setattr(
+        type(files),
+        "put_file",
+        lambda _, source, path, **__: files.pipe_file(path, Path(source).read_bytes() + b"\r\n"),
+    )
+    for target in ([url, "--keep=1"], [f"{url}/backup.db"]):
+        result = admin("backup", kv_cluster.endpoint(1), *target)
+        assert (result.exit_code, "were sent" in result.output) == (3, True)
+    assert good in list_backups(Location(url))
+    files.rm(directory.name, recursive=True)
+
+
+@pytest.mark.parametrize("command", [["backup"], ["backup", "--keep=1"], ["archive", "--once"]], ids=" ".join)
+def test_remote_place_that_is_no_url_is_refused(kv_cluster, directory, monkeypatch, command):
+    monkeypatch.chdir(directory)
+    remote = ["backup@host:/srv/archive", "s3:bucket/archive", "nas:b.db", "10.0.0.1:/b", "[::1]:b", "s3//bucket/b"]
+    for target in [*remote, "sftp://127.0.0.1:1/~/b.db", "ftp://127.0.0.1:1/~ada/b.db"]:
+        result = admin(*command, kv_cluster.endpoint(1), target)
+        assert (result.exit_code, "sftp://" in result.output, list(directory.iterdir())) == (2, True, []), target
+
+
+@pytest.mark.parametrize("name", ["backup-2027-01-10T09:15:00+00:00.db", "./nas:b.db"])
+def test_local_name_may_have_a_colon(kv_cluster, directory, monkeypatch, name):
+    monkeypatch.chdir(directory)
+    back_up(kv_cluster, name)
+    assert admin("check", name).exit_code == 0
+
+
 def test_encrypted_backup_with_a_flipped_bit_does_not_count(kv_cluster, directory, tmp_path_factory):
     key = new_key(tmp_path_factory.mktemp("keys") / "key.txt")
     back_up(kv_cluster, directory, "--keep=2", key.encrypt_to)
@@ -87,11 +171,13 @@ def test_encrypted_backup_with_a_flipped_bit_does_not_count(kv_cluster, director
 @pytest.mark.parametrize(("hours_later", "exit_code"), [(25, 0), (27, 1), (-1, 1)])
 def test_age_comes_from_the_backup_and_not_from_its_file(kv_cluster, directory, monkeypatch, hours_later, exit_code):
     back_up(kv_cluster, directory / "first.db")
+    back_up(kv_cluster, directory / "first.db.age", new_key(directory / "key.txt").encrypt_to)
     copy = shutil.copy(directory / "first.db", directory / "kvstore-20010101T000000Z.db")
     now = datetime.now(UTC) + timedelta(hours=hours_later)
     clock = SimpleNamespace(now=lambda _zone: now, fromisoformat=datetime.fromisoformat)
     monkeypatch.setattr("kvstore.admin.check.datetime", clock)
-    assert admin("check", copy, "--max-age=26h").exit_code == exit_code
+    for backup in (copy, directory / "first.db.age"):
+        assert admin("check", backup, "--max-age=26h").exit_code == exit_code
 
 
 def test_age_limit_fails_without_a_backup_of_known_age(directory):

@@ -8,21 +8,13 @@ import os
 import re
 import sys
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import fields
 from functools import partial
 from pathlib import Path
 from typing import BinaryIO, Final, TypeAlias, TypeVar
 
 from google.protobuf.message import DecodeError, Message
-from kvcommon.backup_files import (
-    Position,
-    describe_kept,
-    find_position,
-    name_to_keep,
-    position_at_risk,
-    refuse_encrypted,
-)
+from kvcommon.backup_files import Position, Replacement, find_position, name_to_keep
 from kvcommon.data_files import refuse_node_file
 from kvcommon.partial_files import PartialFile, remove_abandoned
 from kvproto.backups_pb2 import BackupRecordRequest, BackupRecordResponse
@@ -164,14 +156,11 @@ def _begin_backup(target: Path) -> PartialFile:
     return PartialFile(target)
 
 
-def _keep_unless_continued(target: Path, before: Position | None, download: Path) -> None:
-    """Rename the file `target` unless the backup `download` continues it. `before` is its position at the start."""
-    new = find_position(download) or Position()
-    old = position_at_risk(before, find_position(target), new)
-    if old is not None and not new.continues(old):
-        with suppress(FileNotFoundError):  # another backup of the same cluster has just renamed it
-            kept = target.rename(target.with_name(name_to_keep(target.name)))
-            logger.warning("%s", describe_kept(str(kept), old, new))
+def _make_way(replacement: Replacement, target: Path, download: Path) -> None:
+    def set_aside() -> str:
+        return str(target.rename(target.with_name(name_to_keep(target.name))))
+
+    replacement.keep_unless_continued(find_position(download) or Position(), set_aside, logger.warning)
 
 
 def _sync(file: BinaryIO) -> None:
@@ -429,13 +418,13 @@ class AsyncMaintenance:
                 directory and has a name that the node uses for its own files.
         """
         with await run_in_thread(_begin_backup, Path(path)) as partial_file:
-            old = await run_in_thread(find_position, Path(path))
-            refuse_encrypted(os.fspath(path), old)
+            find = partial(find_position, Path(path))
+            replacement = await run_in_thread(partial(Replacement, os.fspath(path), find, is_encrypted=False))
             size = await _download(
                 self._connections, partial_file.file.write, partial(_empty, partial_file.file), progress
             )
             await run_in_thread(_sync, partial_file.file)
-            await run_in_thread(_keep_unless_continued, Path(path), old, Path(partial_file.file.name))
+            await run_in_thread(_make_way, replacement, Path(path), Path(partial_file.file.name))
             partial_file.publish()
         await run_in_thread(_sync_directory, Path(path).parent)
         return size

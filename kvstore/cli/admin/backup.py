@@ -2,14 +2,12 @@
 
 import logging
 from pathlib import Path
-from typing import Final
 
 import click
-from kvclient import Client, KvError
+from kvclient import Client
 from kvclient.cli.parsing.credentials import CredentialOptions
-from kvclient.errors import Code
 
-from kvstore.admin.backup import BackupJob
+from kvstore.admin.backup import BackupJob, record_backup
 from kvstore.admin.encryption import Recipients
 from kvstore.admin.errors import require_suitable_sqlite
 from kvstore.admin.object_store import Location, Progress, hide_secrets, is_local
@@ -18,8 +16,6 @@ from kvstore.cli.admin.options import check_destination, connection_options, enc
 from kvstore.cli.admin.output import activities, showing_warnings, warn
 from kvstore.cli.paths import PathOrUrl
 from kvstore.system.safe_paths import resolve_directory
-
-_RECORD_TIMEOUT_S: Final = 3.0  # a member that is down delays the end of the command by this long
 
 
 @click.command(
@@ -50,6 +46,9 @@ def backup(
     An existing backup at PATH is replaced only if the new backup has all of its writes. Otherwise, for example if the
     store has come back empty, it is kept under another name, which the command prints.
 
+    Without --encrypt-to, the command refuses a PATH that ends in .age, an encrypted file, and with --keep a folder that
+    has an encrypted backup.
+
     If two runs write the same file at once, the run that finishes last wins. With --keep, neither run deletes the
     other's backup, so more than N backups can remain. A network directory that several machines write to needs working
     file locks, or one run can delete the unfinished file of another run, which then fails.
@@ -77,7 +76,7 @@ def backup(
         click.echo(f"saved {saved.size_bytes} bytes{source} to {destination}", err=path == "-")
         # What becomes of standard output is unknown: the next command of a pipeline may yet fail to upload it.
         if path != "-" and saved.position.cluster_id:
-            _record(client, saved.position.cluster_id)
+            record_backup(client, saved.position.cluster_id, warn)
 
     if keep:
         for old in prune_backups(folder, name, earlier, keep=keep, warn=warn):
@@ -90,12 +89,3 @@ def _open_folder(path: str, progress: Progress) -> Location:
     if folder.local_path is not None:
         resolve_directory(folder.local_path)  # refuses a directory in which another user could replace the backups
     return folder
-
-
-def _record(client: Client, cluster_id: int) -> None:
-    """Tell the nodes about the backup. A failure is only a warning, because the backup is safe."""
-    try:
-        client.maintenance.record_backup(cluster_id, timeout=_RECORD_TIMEOUT_S)
-    except KvError as error:
-        if error.code is not Code.UNIMPLEMENTED:  # nodes of an earlier release have no metric to set
-            warn(f"the backup is saved, but no node has recorded that, so KvstoreBackupOverdue may fire: {error}")

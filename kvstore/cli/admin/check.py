@@ -7,17 +7,18 @@ from datetime import timedelta
 from pathlib import Path
 
 import click
-from kvclient.api.history import parse_moment
+from kvclient.api.history import format_time, parse_moment
 from kvclient.cli.common import ExitCode
 from rich.markup import escape
 
 from kvstore.acceptor_log.directory import holds_store
 from kvstore.admin.archive_files import MANIFEST
 from kvstore.admin.check import CheckResult, check_age, check_backup, check_log, check_root_password_reset, check_state
-from kvstore.admin.encryption import Identities, decrypted
+from kvstore.admin.encryption import Identities, decrypted, is_encrypted_file
 from kvstore.admin.errors import AdminError, UnusableBackup, require_suitable_sqlite
-from kvstore.admin.object_store import Location, StorageRefused, fetched, hide_secrets, is_local
-from kvstore.admin.retention import find_newest
+from kvstore.admin.manifest import read_manifest
+from kvstore.admin.object_store import Location, StorageRefused, fetched, hide_secrets, is_local, split_url
+from kvstore.admin.retention import find_newest_of_each_cluster
 from kvstore.cli.admin.options import identity_option, output_option
 from kvstore.cli.admin.output import activities, print_rows, progress_bar, reading, warn
 from kvstore.cli.paths import PathOrUrl
@@ -35,7 +36,7 @@ def _parse_age(_ctx: click.Context, _parameter: click.Parameter, text: str | Non
 
 @click.command(
     epilog="\b\nExamples:\n  kv-admin check backup.db\n  kv-admin check kv-data/1\n"
-    "  kv-admin check s3://bucket/nightly --max-age 26h --identity key.txt"
+    "  kv-admin check s3://bucket/nightly --max-age 26h"
 )
 @click.argument("source", type=PathOrUrl())
 @click.option(
@@ -59,11 +60,14 @@ def check(ctx: click.Context, *, source: str, age_max: timedelta | None, identit
     prints the backup's revision, number of keys, size, hash and cluster, and when it was taken.
 
     Within one cluster's history, the newest backup is the backup with the most writes, whatever time its name shows.
-    Among different clusters, it is the backup that was taken last. --max-age also fails if the backup's time is unknown
-    or in the future.
+    Among different clusters, it is the backup that was taken last.
 
-    With -o json, each check is an object with the fields ok and detail. For an intact backup, the first object also has
-    revision, keys, size_bytes, hash, cluster_id and taken. For a file from import-etcd, cluster_id is null, and the
+    With --max-age, every cluster that has a backup in the folder needs a recent one. The check also fails if a backup's
+    time is unknown or in the future. Without --identity, it compares an encrypted backup with the checksum in its
+    manifest instead of restoring it.
+
+    With -o json, each check is an object with the fields ok and detail. The object of a backup that was restored also
+    has revision, keys, size_bytes, hash, cluster_id and taken. For a file from import-etcd, cluster_id is null, and the
     hash is all zeros.
 
     The exit status is 1 if a check finds a problem, and 3 if a check cannot be run.
@@ -88,10 +92,13 @@ def _check(source: str, identities: Identities, age_max: timedelta | None) -> li
     folder = Location(source, warn)
     if folder.size(MANIFEST) is not None:
         raise AdminError(f"{folder.url} is an archive; verify it with `kv-admin spans --verify`")
-    if backups := find_newest(folder):
-        newest = f"{source.rstrip('/')}/{backups[0].name}"
+    results = []
+    for backup in find_newest_of_each_cluster(folder)[: 1 if age_max is None else None]:
+        newest = f"{source.rstrip('/')}/{backup.name}"
         first, *others = _check_backup(newest, identities, age_max)
-        return [replace(first, detail=f"{hide_secrets(newest)}: {first.detail}") if first.ok else first, *others]
+        results += [replace(first, detail=f"{hide_secrets(newest)}: {first.detail}") if first.ok else first, *others]
+    if results:
+        return results
     if is_local(source) and age_max is None:
         return _check_directory(Path(source))  # which says what a data directory lacks
     return [CheckResult(name="backup", ok=False, detail=f"{folder.url} has no backups")]
@@ -121,12 +128,26 @@ def _check_directory(directory: Path) -> list[CheckResult]:
 def _check_backup(source: str, identities: Identities, age_max: timedelta | None) -> list[CheckResult]:
     require_suitable_sqlite()
     try:
-        with (
-            activities() as progress,
-            fetched(source, warn, progress) as file,
-            decrypted(file, identities, name=str(file)) as backup,
-        ):
-            status = check_backup(backup, progress=reading(backup, progress), name=source.rpartition("/")[2])
+        with activities() as progress, fetched(source, warn, progress) as file:
+            if age_max is not None and not identities and source != "-" and is_encrypted_file(file):
+                return _check_against_manifest(source, file, age_max)
+            with decrypted(file, identities, name=str(file)) as backup:
+                status = check_backup(backup, progress=reading(backup, progress), name=source.rpartition("/")[2])
     except UnusableBackup as error:
         return [CheckResult(name="backup", ok=False, detail=str(error))]
-    return [status] if age_max is None else [status, check_age(status, age_max)]
+    return [status] if age_max is None else [status, check_age(status.taken, age_max)]
+
+
+def _check_against_manifest(source: str, file: Path, age_max: timedelta) -> list[CheckResult]:
+    """Check an encrypted backup without its private key. `file` has the contents of `source`."""
+    if is_local(source):
+        manifest = read_manifest(Location(str(file.absolute().parent)), file.name)
+    else:
+        manifest = read_manifest(*split_url(source, warn, lambda *_: None))
+    if manifest is None:
+        raise UnusableBackup(f"{file} has no manifest that matches it; to tell whether it is damaged, pass --identity")
+    manifest.verify(file)
+    position = manifest.position
+    taken = format_time(position.taken_ms) if position.taken_ms else None
+    detail = f"revision {position.revision}, cluster {position.cluster_id:016x}; unchanged, but not decrypted"
+    return [CheckResult(name="backup", ok=True, detail=detail), check_age(taken, age_max)]

@@ -33,12 +33,13 @@ def export(*, source: str, prefix: bytes, moment: str | None, identities: Identi
     The keys under PREFIX are printed as JSON Lines, which `kv-client import` reads. PREFIX is a folder: app means app/.
     As in `kv-client export`, keys with a TTL or a lease are left out. The exit status is 1 if there is no key to print.
 
-    SOURCE is a path, a URL such as s3://bucket/name, or - for a backup on standard input. It is restored into $TMPDIR,
-    which needs enough free disk space for that.
+    SOURCE is a path, a URL such as s3://bucket/name, or - for a backup on standard input. Of a folder with the
+    backups of one cluster, the newest backup is used. SOURCE is restored into $TMPDIR, which needs enough free disk
+    space for that.
     """
     folder = to_folder(prefix)
     with scratch_directory() as scratch, TemporaryKeys() as left_out:
-        restore_source(source, scratch, moment=moment, identities=identities, bump_revision=0)
+        restore_source(source, scratch, moment=moment, identities=identities, bump_revision=0, takes_newest=True)
         if not _print_keys(read_folder(scratch / "state.db", folder, on_temporary=left_out.add)):
             raise NegativeResult(f"no key to export begins with {preview(folder)}")
 

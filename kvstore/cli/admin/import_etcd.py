@@ -7,6 +7,7 @@ from pathlib import Path
 import click
 from kvclient import Client
 from kvclient.cli.parsing.credentials import CredentialOptions
+from kvcommon.backup_files import refuse_encrypted
 from kvcommon.data_files import refuse_node_file
 
 from kvstore.admin.errors import require_suitable_sqlite
@@ -43,6 +44,7 @@ def import_etcd_command(
     """
     require_suitable_sqlite()
     refuse_node_file(backup)
+    refuse_encrypted(str(backup))
     # Turn off `exactly_once`, because it needs a retry session, which etcd does not support.
     with (
         credentials.connect(Client, endpoints, timeout=timeout, exactly_once=False) as client,

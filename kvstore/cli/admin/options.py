@@ -1,16 +1,18 @@
 """The arguments and options that several commands of `kv-admin` share."""
 
+import os
 import re
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
 from pathlib import Path
 from typing import Any, Final
 
 import click
 from kvclient.cli.common import OUTPUT_FORMATS
 from kvclient.cli.parsing.credentials import CredentialOptions, credential_options
+from kvcommon.paths import expand_path
 
-from kvstore.admin.encryption import Identities, Recipients, parse_recipient, read_identities
+from kvstore.admin.encryption import Identities, Recipients, parse_identities, parse_recipients, read_key_file
 from kvstore.admin.errors import AdminError
 from kvstore.admin.object_store import check_url, hide_secrets, is_local
 from kvstore.cli.paths import UserPath
@@ -54,7 +56,8 @@ def check_destination(_ctx: click.Context, _parameter: click.Parameter, destinat
 
     A destination is refused if it is empty, is a malformed URL, is an HTTP(S) URL, or looks like an endpoint. The last
     case arises if the user forgets the destination, because click then takes the last endpoint as the destination. The
-    command would write to a file with a name such as `db1:2379`.
+    command would write to a file with a name such as `db1:2379`. A remote place in the notation of scp or rclone is
+    refused too, because the backup would silently stay on this machine.
     """
     if re.fullmatch(r"(https?:/+)?([\w.-]+|\[.*\]):\d{2,5}/?(,.*)?", str(destination)):
         raise click.BadParameter(f"{destination} looks like an endpoint; add a destination after it")
@@ -67,16 +70,42 @@ def check_destination(_ctx: click.Context, _parameter: click.Parameter, destinat
         check_url(str(destination))
     except AdminError as error:
         raise click.BadParameter(str(error)) from None
+    if _is_remote_without_url(str(destination)):  # the message leaves it out, because it may hold a password
+        raise click.BadParameter(
+            "write a remote destination as a URL, such as sftp://user@host/srv/backups or s3://bucket/backups; "
+            "for a local name with a colon, give the absolute path"
+        )
+    if re.match(r"(s?ftp|ssh)://[^/]*/~", str(destination)):
+        raise click.BadParameter("a server does not expand ~; give the whole path, as in sftp://host/home/ada/backups")
     if is_local(str(destination)) and (problem := describe_missing_volume(Path(destination))):
         raise AdminError(problem)
     return destination
 
 
+def _is_remote_without_url(destination: str) -> bool:
+    """Return whether a path begins like `host:`, `user@host:` or `s3//`. A time, such as 09:30, does not count."""
+    start = destination.partition("/")[0]
+    if "@" not in start:
+        start = re.sub(r"(?<=\d):\d\d(?!\d)", "", start)
+    return is_local(destination) and (":" in start or destination.startswith(("s3//", "gs//", "sftp//", "ftp//")))
+
+
 def _parse_recipients(_ctx: click.Context, _parameter: click.Parameter, texts: tuple[str, ...]) -> Recipients:
     try:
-        return [parse_recipient(text) for text in texts]
+        return [recipient for text in texts for recipient in _parse_keys_or_file(text)]
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
+
+
+def _parse_keys_or_file(text: str) -> Recipients:
+    # Try the text first. Otherwise a file that is named like a key could substitute another key for it.
+    try:
+        return parse_recipients(text)
+    except ValueError:
+        if not os.path.exists(os.path.expanduser(text)):
+            raise
+    with open(expand_path(text), "rb") as file:
+        return parse_recipients(read_key_file(file))
 
 
 def _read_identities(_ctx: click.Context, _parameter: click.Parameter, paths: tuple[Path, ...]) -> Identities:
@@ -84,10 +113,16 @@ def _read_identities(_ctx: click.Context, _parameter: click.Parameter, paths: tu
     for path in paths:
         try:
             with path.open("rb") as file:
-                identities += read_identities(file)
+                identities += parse_identities(read_key_file(file), partial(_ask_passphrase, path))
         except ValueError as error:
             raise click.BadParameter(f"{path}: {error}") from None
     return identities
+
+
+def _ask_passphrase(key: Path) -> str:
+    """Ask at the terminal, or raise `OSError` if there is none."""
+    open("/dev/tty").close()  # without a terminal, the prompt would read standard input, which may hold the backup
+    return str(click.prompt(f"Passphrase of {key}", hide_input=True, err=True))
 
 
 class _Directory(UserPath):
@@ -111,8 +146,8 @@ encrypt_to_option = click.option(
     metavar="RECIPIENT",
     multiple=True,
     callback=_parse_recipients,
-    help="Encrypt in the age format to this public key, such as age1... Repeat the option to let any one of several "
-    "keys decrypt.",
+    help="Encrypt in the age format to this public key, such as age1..., or to the keys in this file. Repeat the "
+    "option to let any one of several keys decrypt.",
 )
 identity_option = click.option(
     "--identity",

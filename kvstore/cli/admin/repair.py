@@ -5,6 +5,7 @@ from typing import Any, BinaryIO
 
 import click
 from kvclient.shared.credentials import read_password_line
+from kvcommon.backup_files import refuse_encrypted
 from kvcommon.data_files import refuse_node_file
 
 from kvstore.acceptor_log.schema import SQLITE_READ_ERRORS
@@ -110,6 +111,7 @@ def force_new_cluster_command(*, directory: Path, accept_data_loss: bool, to_bac
     require_suitable_sqlite()
     if to_backup is not None:
         refuse_node_file(to_backup)
+        refuse_encrypted(str(to_backup))
         salvaged = salvage(directory, to_backup)
         _warn_about_log(salvaged)
         click.echo(

@@ -15,11 +15,10 @@ from kvstore.admin.encryption import Identities, decrypted
 from kvstore.admin.errors import require_suitable_sqlite
 from kvstore.admin.object_store import Location, StorageUnavailable, fetched, hide_secrets
 from kvstore.admin.restore import RestoreSummary, hold_for_restore, restore
-from kvstore.admin.retention import refuse_folder_of_backups
+from kvstore.admin.retention import find_newest_of_each_cluster, refuse_folder_of_backups
 from kvstore.cli.admin.options import DIRECTORY, identity_option, moment_option
 from kvstore.cli.admin.output import activities, reading, warn
 from kvstore.cli.paths import PathOrUrl
-from kvstore.system.sqlite import is_database
 
 
 def _parse_to(text: str | None) -> int | datetime | None:
@@ -34,9 +33,18 @@ def _parse_to(text: str | None) -> int | datetime | None:
 
 
 def restore_source(
-    source: str, data_dir: Path, *, moment: str | None, identities: Identities, bump_revision: int | None
+    source: str,
+    data_dir: Path,
+    *,
+    moment: str | None,
+    identities: Identities,
+    bump_revision: int | None,
+    takes_newest: bool = False,
 ) -> tuple[RestoreSummary, int | str | None]:
     """Restore a backup or an archive, and show the progress.
+
+    Args:
+        takes_newest: Whether `source` may be a folder with the backups of one cluster, of which the newest is restored.
 
     Returns:
         The summary and, for an archive, the revision or the formatted time that was restored.
@@ -47,11 +55,16 @@ def restore_source(
         location = None if source == "-" else Location(source, warn, progress)
         if location is not None and location.is_directory():
             stored = Archive(location, warn, identities=identities)
-            if not stored.planner().bases:
-                refuse_folder_of_backups(location)
-            on_replayed = partial(progress, "replaying segments")
-            summary, last_file = stored.restore(to, data_dir, bump_revision=bump_revision, progress=on_replayed)
-            return summary, to if isinstance(to, int) else format_time(to or last_file.time_ms)
+            is_archive = bool(stored.planner().bases)
+            if not is_archive and takes_newest and len(newest := find_newest_of_each_cluster(location)) == 1:
+                source = f"{source.rstrip('/')}/{newest[0].name}"
+                click.echo(f"reading {hide_secrets(source)}", err=True)
+            else:
+                if not is_archive:
+                    refuse_folder_of_backups(location)
+                on_replayed = partial(progress, "replaying segments")
+                summary, last_file = stored.restore(to, data_dir, bump_revision=bump_revision, progress=on_replayed)
+                return summary, to if isinstance(to, int) else format_time(to or last_file.time_ms)
         if to is not None:
             raise click.UsageError(f"--to needs an archive, and {hide_secrets(source)} is not one")
 
@@ -59,11 +72,6 @@ def restore_source(
             if source == "-" and not backup.stat().st_size:
                 raise StorageUnavailable("standard input is empty; check the command that writes to it")
             summary = restore(backup, data_dir, bump_revision=bump_revision, progress=reading(backup, progress))
-            if is_database(backup):
-                warn(
-                    "a state.db lacks the last writes unless its node had stopped cleanly; if in doubt, make a "
-                    "backup from the node's directory with `kv-admin force-new-cluster DIR --to-backup FILE`"
-                )
         return summary, None
 
 

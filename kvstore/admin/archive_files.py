@@ -39,6 +39,7 @@ RETENTION: Final = "retention.json"
 # An archiver that cannot read the cluster's log appends this to its id in the manifest's `owner` field.
 CUT_OFF_SUFFIX: Final = "/cut-off"
 TAKEOVER_REQUEST: Final = "kv-archive-takeover"  # see `kvstore.admin.archiver.ownership`
+MEMBERS: Final = "kv-archive-members"  # the addresses of the archived cluster; see `Addresses`
 # The longest time between two writes of the manifest by a running archiver. See `Claim.renew`.
 RENEWAL_INTERVAL_S: Final = 60.0
 SECOND_LOOK_AFTER_S = 5.0

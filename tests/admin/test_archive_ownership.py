@@ -1,5 +1,7 @@
 """Who may write to an archive, and who decides what is deleted from it."""
 
+import errno
+import re
 import shutil
 import socket
 from collections.abc import Iterator
@@ -18,6 +20,7 @@ from kvclient.errors import AuthenticationFailed, Code
 from kvstore.admin.archive_files import MANIFEST, RETENTION, Manifest, read_retention_s
 from kvstore.admin.archiver.steps import Archiver
 from kvstore.admin.errors import AdminError
+from kvstore.admin.file_systems import LocalDirectory
 from kvstore.admin.object_store import StorageRefused
 from kvstore.net.ports import free_base_port
 from tests.admin.archives import Rig, rigged
@@ -167,6 +170,85 @@ def test_archiver_of_a_clone_is_refused_and_writes_nothing(rig, clone, directory
 
 
 @pytest.mark.slow
+def test_clone_does_not_take_over_from_a_stopped_archiver_unless_it_is_declared_moved(rig, clone, directory):
+    rig.archiver.ownership.give_up()
+    before = contents(directory)
+    with pytest.raises(AdminError, match="If it is a clone") as refusal:
+        Archiver(clone, rig.storage, keep_s=0).run(Event(), once=True)
+    assert contents(directory) == before
+
+    Path(re.search(r"delete (\S+),", str(refusal.value))[1]).unlink()
+    for _ in range(2):
+        Archiver(clone, rig.storage).run(Event(), once=True)
+    assert rig.restore()[1] == {"k": "clone"}
+
+
+@pytest.mark.slow
+def test_loopback_address_on_another_machine_is_another_address(rig, monkeypatch):
+    rig.start()
+    monkeypatch.setattr(socket, "gethostname", lambda: "clone")
+    with pytest.raises(AdminError, match="If it is a clone"):
+        rig.start()
+
+
+@pytest.mark.slow
+def test_running_archiver_follows_a_cluster_that_moves(rig, monkeypatch):
+    rig.start()
+    monkeypatch.setattr(socket, "gethostname", lambda: "renamed")
+    rig.put("a")
+    rig.start()
+    revision = rig.put("b")
+    assert rig.restore() == (revision, {"k": "b"})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("free_bytes", [0, 1000], ids=["no claim fits", "no segment fits"])
+def test_lower_retention_gets_an_archiver_on_a_full_disk_going(rig, directory, monkeypatch, free_bytes):
+    rig.start()
+    for value in "abcd":
+        rig.put(value, hours=7)
+    capacity_bytes = sum(map(len, contents(directory).values())) + free_bytes
+    write = LocalDirectory.write
+
+    def write_if_it_fits(self, retry, name, content, progress):
+        size_bytes = len(content) if isinstance(content, bytes) else content.stat().st_size
+        if sum(map(len, contents(directory).values())) + size_bytes > capacity_bytes:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        write(self, retry, name, content, progress)
+
+    monkeypatch.setattr(LocalDirectory, "write", write_if_it_fits)
+    revision = rig.client.put("k", "e" * 2000).revision
+    bases = rig.files("base")
+    with pytest.raises(StorageRefused, match="No space"):
+        Archiver(rig.client, rig.storage, takeover_s=0).run(Event(), once=True)
+    assert rig.files("base") == bases
+    Archiver(rig.client, rig.storage, takeover_s=0, keep_s=3600).run(Event(), once=True)
+    assert rig.restore() == (revision, {"k": "e" * 2000})
+
+
+@pytest.mark.slow
+def test_only_an_archive_that_is_up_to_date_counts_as_a_backup(kv_cluster, rig):
+    record = kv_cluster.node_dir(1) / "last-backup"
+    rig.location.denied = {"write base"}
+    rig.start()
+    rig.put("a")
+    assert not record.exists()
+
+    rig.location.denied.clear()
+    rig.monotonic_s += 1000
+    rig.step()
+    assert scrape(kv_cluster.endpoint(1))("kvstore_last_backup_timestamp_seconds")
+
+    record.unlink()
+    rig.monotonic_s += 3600
+    rig.clock_offset_h += 1
+    rig.archiver.reconcile()  # nothing has been copied for an hour
+    assert not record.exists()
+    rig.step()
+    assert record.exists()
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("successor", ["another/1", ""], ids=["running", "finished"])
 @pytest.mark.parametrize("work", ["segment", "base", "prune", "drill"])
 def test_archiver_that_was_replaced_while_it_paused_writes_nothing(rig, directory, successor, work):
@@ -200,6 +282,11 @@ def test_archiver_that_is_overtaken_while_it_starts_writes_nothing(rig, kv_clien
 
 
 # Giving up the claim
+
+
+def with_log_reader(client: Client, read_log) -> SimpleNamespace:
+    calls = {"snapshot": client.maintenance.snapshot, "record_backup": client.maintenance.record_backup}
+    return SimpleNamespace(members=client.members, maintenance=SimpleNamespace(read_log=read_log, **calls))
 
 
 @contextmanager
@@ -244,8 +331,7 @@ def test_archiver_that_is_cut_off_makes_way(kv_client, rig, second):
             raise Unavailable(code=Code.UNAVAILABLE, message="cut off", endpoint="node")
         return kv_client.maintenance.read_log(first_slot)
 
-    client = SimpleNamespace(maintenance=SimpleNamespace(read_log=read_log, snapshot=kv_client.maintenance.snapshot))
-    with running(client, rig) as first:
+    with running(with_log_reader(kv_client, read_log), rig) as first:
         is_cut_off.set()
         block_until(lambda: Manifest.read(rig.storage).is_cut_off)
         kv_client.put("k", "a")
@@ -277,21 +363,20 @@ def test_cut_off_archiver_makes_way_after_an_election_unless_a_sole_node_may_hav
         InProcessCluster(tmp_path / "other", nodes=nodes) as cluster,
         Client(cluster.endpoints, timeout=WAIT_S) as client,
         rigged(client, str(tmp_path / "archive")) as rig,
+        running(with_log_reader(client, read_log), rig),
     ):
-        maintenance = SimpleNamespace(read_log=read_log, snapshot=client.maintenance.snapshot)
-        with running(SimpleNamespace(maintenance=maintenance), rig):
-            is_cut_off.set()
-            block_until(lambda: Manifest.read(rig.storage).is_cut_off)
-            leader = cluster.wait_settled()
-            cluster.kill(leader)
-            cluster.restart(leader)
-            cluster.wait_settled()
-            second = Archiver(client, rig.storage, interval_s=0.02, takeover_s=WAIT_S)
-            if nodes == 1:
-                with pytest.raises(AdminError, match="stop it or use another URL"):
-                    second.run(Event(), once=True)
-            else:
+        is_cut_off.set()
+        block_until(lambda: Manifest.read(rig.storage).is_cut_off)
+        leader = cluster.wait_settled()
+        cluster.kill(leader)
+        cluster.restart(leader)
+        cluster.wait_settled()
+        second = Archiver(client, rig.storage, interval_s=0.02, takeover_s=WAIT_S)
+        if nodes == 1:
+            with pytest.raises(AdminError, match="stop it or use another URL"):
                 second.run(Event(), once=True)
+        else:
+            second.run(Event(), once=True)
 
 
 @pytest.mark.slow

@@ -150,7 +150,7 @@ class Jobs:
         since_drill_ms = abs(now_ms - self._claim.manifest.drill_ms)
         due = {
             "base": not has_recent_base,
-            # If the retention is unknown, report pruning as due although nothing can be pruned. `_prune` then fails
+            # If the retention is unknown, report pruning as due although nothing can be pruned. `prune` then fails
             # with an error that asks the operator for --keep-hours.
             "prune": bool(report.expired) or self.keep_s is None,
             "drill": bool(usable_bases) and 0 < self._drill_interval_ms <= since_drill_ms,
@@ -170,7 +170,7 @@ class Jobs:
             if name == "base":
                 self._take_base()
             elif name == "prune":
-                self._prune(report)
+                self.prune(report)
             else:
                 self._drill()
         finally:
@@ -188,7 +188,8 @@ class Jobs:
                 self._claim.write(base.name, content)
         logger.info("saved a base at %s", base.moment)
 
-    def _prune(self, report: Report) -> None:
+    def prune(self, report: Report, *, needs_claim: bool = True) -> None:
+        """Delete the files that `report` lists as expired."""
         if self.keep_s is None:
             raise AdminError(
                 f"{self._location.url} has no readable record of its retention, so nothing is deleted; "
@@ -201,7 +202,14 @@ class Jobs:
         # are deleted, the period from `base` to the next base can be restored only from `base`.
         self._verifier.require_intact(base)
 
-        self._claim.check()
+        def delete(file: File) -> None:
+            self._check_running()
+            if needs_claim and not self._claim.is_held:
+                raise NoClaim(self._location)
+            self._location.delete(file.name)
+
+        if needs_claim:
+            self._claim.check()
         logger.info(
             "pruning %d files from before %s, for a retention of %g hours",
             len(report.expired),
@@ -211,15 +219,9 @@ class Jobs:
         for file in report.expired:
             # Delete the bases first, oldest first, so that a crash never leaves a base without its segments.
             if file.kind == "base":
-                self._delete(file)
+                delete(file)
         segments = (file for file in report.expired if file.kind != "base")
-        list(map_ahead(self._delete, segments))
-
-    def _delete(self, file: File) -> None:
-        self._check_running()
-        if not self._claim.is_held:
-            raise NoClaim(self._location)
-        self._location.delete(file.name)
+        list(map_ahead(delete, segments))
 
     def _drill(self) -> None:
         """Restore the archive into a temporary directory, and compare the state hash with the cluster's."""

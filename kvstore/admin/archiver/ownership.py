@@ -9,9 +9,12 @@ the manifest before each write, and exits if it finds another owner there. Anoth
 - The owner has recorded in the manifest that it is *cut off*, which means that it cannot read the log. An archiver that
   can read the log then takes over at once, unless it may be reading from a clone of the node. See
   `Archiver._may_replace`.
+
+In either case, and also if the archive has no owner, the cluster must be at the `Addresses` that the archive records.
 """
 
 import logging
+import re
 import secrets
 import socket
 from collections.abc import Callable, Iterator
@@ -21,9 +24,12 @@ from pathlib import Path
 from threading import Lock
 from typing import Any, Final
 
+from kvclient import Client
+
 from kvstore.admin.archive_files import (
     CUT_OFF_SUFFIX,
     MANIFEST,
+    MEMBERS,
     RETENTION,
     TAKEOVER_REQUEST,
     Manifest,
@@ -38,6 +44,7 @@ logger = logging.getLogger(__name__)
 
 # How the files that an archiver replaces begin.
 _BEGINNINGS: Final = {MANIFEST: b'{"cluster_id": ', RETENTION: b'{"keep_s": '}
+_THIS_MACHINE: Final = re.compile(r"localhost:|127\.|\[::1\]|unix:")
 
 
 class NoClaim(AdminError):
@@ -254,6 +261,45 @@ class Claim:
             raise AdminError(f"{self._location.url} archives cluster {archived:x}, not {actual:x}; use another URL")
 
 
+class Addresses:
+    """The addresses of the archived cluster's members, which the file `MEMBERS` lists with one line for each member.
+
+    A clone of a cluster has the same id and the same history, so only its addresses tell it from the original.
+    """
+
+    def __init__(self, client: Client, location: Location) -> None:
+        self._client = client
+        self._location = location
+
+    def _read(self) -> list[str]:
+        return (self._location.read(MEMBERS) or b"").decode(errors="replace").splitlines()
+
+    def _find(self) -> list[str]:
+        """Return the lines of the running members. A member that was not cloned keeps its address in the clone."""
+        lines = []
+        for member in self._client.members():
+            addresses = [re.sub(r"^https?://", "", url) for url in (*member.peer_urls, *member.client_urls)]
+            if member.is_reachable is not False:
+                is_local = all(map(_THIS_MACHINE.match, addresses))  # such addresses are the same on every machine
+                lines.append(" ".join(addresses) + (f" on {socket.gethostname()}" if is_local else ""))
+        return lines
+
+    def check(self) -> None:
+        """Raise `AdminError` unless a member still has the addresses that are recorded, or none are recorded."""
+        recorded = self._read()
+        if recorded and set(recorded).isdisjoint(found := self._find()):
+            raise AdminError(
+                f"{self._location.url} archives the cluster at {', '.join(recorded)}, but this cluster is at "
+                f"{', '.join(found)}. If it is a clone, stop it or use another URL. If the cluster has moved, delete "
+                f"{self._location.describe(MEMBERS)}, and start the archiver again"
+            )
+
+    def record(self, claim: Claim) -> None:
+        """Record the members' present addresses, if they have changed."""
+        if not set(found := self._find()) <= set(self._read()):
+            claim.write(MEMBERS, "".join(f"{line}\n" for line in found).encode())
+
+
 def refuse_unrelated_files(location: Location) -> None:
     """Raise `AdminError` if a new archive would overwrite another program's files."""
     names = [MANIFEST, RETENTION] if read_retention_s(location) is None else [MANIFEST]
@@ -275,7 +321,7 @@ def delete_unfinished_files(location: Location) -> None:
     """Delete what the interrupted writes of earlier archivers have left."""
     try:
         for name in location.unfinished_files():
-            is_archive_file = name.startswith((MANIFEST, RETENTION, TAKEOVER_REQUEST)) or name[:16].isdigit()
+            is_archive_file = name.startswith((MANIFEST, MEMBERS, RETENTION, TAKEOVER_REQUEST)) or name[:16].isdigit()
             if is_archive_file:
                 location.delete(name)
     except StorageUnavailable as error:

@@ -17,6 +17,7 @@ from typing import Final
 from kvclient import Client, KvError, PermissionDenied
 from kvclient.errors import Unauthenticated
 from kvclient.shared.outage import Outage
+from kvproto.etcd.rpc_pb2 import ResponseHeader
 
 from kvstore.admin.archive_files import (
     CUT_OFF_SUFFIX,
@@ -29,11 +30,12 @@ from kvstore.admin.archive_files import (
 from kvstore.admin.archiver.encoding import Encoder
 from kvstore.admin.archiver.following import Follower
 from kvstore.admin.archiver.jobs import NAMES, Jobs
-from kvstore.admin.archiver.ownership import Claim, NoClaim, delete_unfinished_files, refuse_unrelated_files
+from kvstore.admin.archiver.ownership import Addresses, Claim, NoClaim, delete_unfinished_files, refuse_unrelated_files
 from kvstore.admin.archiver.verification import Report, Verifier
+from kvstore.admin.backup import record_backup
 from kvstore.admin.encryption import Identities, Recipients
 from kvstore.admin.errors import AdminError
-from kvstore.admin.object_store import Location, StorageUnavailable, temporary_file
+from kvstore.admin.object_store import Location, StorageRefused, StorageUnavailable, temporary_file
 from kvstore.system.threads import start_in_own_thread
 
 logger = logging.getLogger(__name__)
@@ -43,6 +45,7 @@ _DENIALS: Final = (Unauthenticated, PermissionDenied)  # the errors that are not
 # The shortest and longest pause between two runs of `reconcile`, which checks the archive's files.
 _RECONCILE_MIN_S = 5.0
 _RECONCILE_MAX_S = 60.0
+_RECORD_INTERVAL_S: Final = 600.0  # how often the nodes are told that the archive is up to date
 _RELEASE_WAIT_S: Final = 2.0  # After an error, how long the archiver tries to give up its claim before it exits anyway.
 
 
@@ -91,6 +94,8 @@ class Archiver:
         self._is_stopping = False
         self._reconcile_at = -inf  # When the next reconciliation is due, measured by `clock`. -inf means immediately.
         self._reconcile_lock = Lock()
+        self._record_at = -inf
+        self._addresses = Addresses(client, location)
         self.report = Report()
 
         encoder = Encoder(recipients)
@@ -131,16 +136,40 @@ class Archiver:
                 `once`, and is otherwise retried.
             StorageUnavailable: If the archive's storage fails at the start, or at any time with `once`.
         """
-        try:
+
+        def archive() -> None:
             self.claim(stop)
             if once:
                 self._run_once()
             else:
                 self._run_until(stop)
+
+        try:
+            try:
+                archive()
+            except (StorageRefused, OSError):
+                if not self._free_space():
+                    raise
+                archive()
         except BaseException:
             wait([start_in_own_thread(self._release)], _RELEASE_WAIT_S)
             raise
         self._release()
+
+    def _free_space(self) -> bool:
+        """Delete the expired files without claiming the archive, and return whether there were any.
+
+        A claim is a write, which a full disk refuses. While the disk is full, no other archiver can write either.
+        """
+        with suppress(AdminError, KvError, OSError):
+            self._compare_with_cluster()
+            self._adopt_retention()
+            unfinished = self._location.unfinished_files()
+            delete_unfinished_files(self._location)
+            if (report := self.jobs.plan(self._verifier.survey())).expired:
+                self.jobs.prune(report, needs_claim=False)
+            return bool(unfinished or report.expired)
+        return False
 
     def _release(self) -> None:
         """Give up the claim permanently. The background steps stop when they next call `_check_running`."""
@@ -225,8 +254,8 @@ class Archiver:
 
     # Starting
 
-    def claim(self, stop: Event) -> None:
-        """Become the archive's owner, and find where the archived log ends. Call this before any other step."""
+    def _compare_with_cluster(self) -> tuple[Manifest | None, ResponseHeader]:
+        """Raise `AdminError` unless the cluster continues the archive. Return the manifest and the cluster's header."""
         stored = Manifest.read(self._location)
         self._follower.resume(stored or Manifest(cluster_id=self.ownership.manifest.cluster_id))
         tip = self._follower.tip
@@ -239,6 +268,13 @@ class Archiver:
             pause_before_second_look(self._location)  # `take` reads the manifest again
 
         header = self._follower.read_present().header
+        self._addresses.check()
+        return stored, header
+
+    def claim(self, stop: Event) -> None:
+        """Become the archive's owner, and find where the archived log ends. Call this before any other step."""
+        stored, header = self._compare_with_cluster()
+        tip = self._follower.tip
         is_first_claim = not self.ownership.was_ever_held
         with temporary_file() as directory:
             pending = Location(str(directory))
@@ -249,6 +285,7 @@ class Archiver:
             self.ownership.take(stored, cluster_id=header.cluster_id)
             try:
                 self.jobs.record_retention()
+                self._addresses.record(self.ownership)
                 self._upload(pending)
             except Exception:
                 # While it waited to take over, this archiver advanced its tip through the files in `pending`, and some
@@ -361,7 +398,7 @@ class Archiver:
             report = Report()  # this empty report is used if the survey raises
             wait_s = _RECONCILE_MIN_S
             try:
-                report = self.jobs.plan(self._verifier.survey())
+                report = self.jobs.plan(survey := self._verifier.survey())
                 took_s = self._clock() - began
                 # Listing a large archive is costly, so wait longer after a slow survey.
                 wait_s = min(max(10 * took_s, _RECONCILE_MIN_S), _RECONCILE_MAX_S)
@@ -375,7 +412,17 @@ class Archiver:
                 logger.warning("%s", problem)
             if previous.is_whole and not report.is_whole:
                 logger.error("%s can no longer restore the latest state, and needs a new base", self._location.url)
+            self._record(report, now_ms=survey.now_ms)
             return report
+
+    def _record(self, report: Report, *, now_ms: int) -> None:
+        """Tell the archive where the members are now, and tell the nodes if the archive can restore their state."""
+        with suppress(KvError, StorageRefused, NoClaim):
+            self._addresses.record(self.ownership)
+        is_current = report.span is not None and now_ms - report.span.until_ms < 2 * RENEWAL_INTERVAL_S * 1000
+        if report.is_whole and is_current and self._clock() >= self._record_at:
+            self._record_at = self._clock() + _RECORD_INTERVAL_S
+            record_backup(self._client, self.ownership.manifest.cluster_id, logger.warning)
 
     def maintain(self) -> dict[str, str]:
         """Run the jobs that are due, and return the name and the error of each job that failed.

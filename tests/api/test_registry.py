@@ -18,7 +18,7 @@ async def test_recorded_backup_reaches_the_servers_metric():
         each for each in all_methods(replica, last_backup=last_backup).values() if each.name == "BackupRecord"
     )
     await method.handler(method.request_class(cluster_id=replica.header_fields().cluster_id), Context())
-    (metric,) = last_backup.collect()
+    metric, _created = last_backup.collect()
     assert metric.samples
 
 

@@ -84,10 +84,12 @@ def check_destination(_ctx: click.Context, _parameter: click.Parameter, destinat
 
 def _is_remote_without_url(destination: str) -> bool:
     """Return whether a path begins like `host:`, `user@host:` or `s3//`. A time, such as 09:30, does not count."""
+    if not is_local(destination) or destination.startswith("file:/"):
+        return False
     start = destination.partition("/")[0]
     if "@" not in start:
         start = re.sub(r"(?<=\d):\d\d(?!\d)", "", start)
-    return is_local(destination) and (":" in start or destination.startswith(("s3//", "gs//", "sftp//", "ftp//")))
+    return ":" in start or destination.startswith(("s3//", "gs//", "sftp//", "ftp//"))
 
 
 def _parse_recipients(_ctx: click.Context, _parameter: click.Parameter, texts: tuple[str, ...]) -> Recipients:

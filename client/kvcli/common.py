@@ -15,6 +15,7 @@ from functools import cached_property
 from typing import Any, BinaryIO, Final, NoReturn, TextIO, TypeVar
 
 import click
+from kvclient import model
 from kvclient.errors import (
     Compacted,
     DeadlineExceeded,
@@ -30,7 +31,6 @@ from kvclient.errors import (
 )
 from kvclient.model.arguments import Moment
 from kvclient.model.keys import to_printable
-from kvclient.model.moments import parse_moment
 from kvclient.model.values import VALUE_BYTES_MAX
 from kvclient.shared.contexts import CLUSTER_VARIABLES, DEFAULT_CONTEXT
 from kvclient.shared.endpoints import absolute_urls
@@ -624,7 +624,7 @@ def revision_option(help_text: str) -> Callable[[Callable[..., None]], Callable[
     """Return a decorator that adds the `--rev` option, which is 0 unless given."""
 
     def parse(text: object) -> Moment:
-        return 0 if str(text) == "0" else parse_moment(str(text))
+        return 0 if str(text) == "0" else model.moments.parse_moment(str(text))
 
     help_text += " You can also give an ISO 8601 time, or a duration such as 15m for 15 minutes ago."
     help_text += " A time without a zone is local time."

@@ -18,7 +18,7 @@ from os import PathLike
 from types import EllipsisType
 from typing import Any, Generic, Literal, Protocol, Self, TypeVar, Unpack, cast, overload
 
-from kvclient import api, recipes
+from kvclient import api, model, recipes
 from kvclient._connection import calls
 from kvclient._connection.calls import Call, RangeOptions, Scan, grant_call, revoke_call
 from kvclient._connection.context import ClientContext
@@ -38,9 +38,7 @@ from kvclient.model.arguments import (
     to_ttl_s,
     validate_timeout,
 )
-from kvclient.model.changes import Diff, Plan, decode_plan
 from kvclient.model.keys import KeyRange, Text, bounded_range, key_or_prefix, prefix_range, to_bytes, to_printable
-from kvclient.model.moments import parse_moment
 from kvclient.model.results import (
     DeleteResult,
     EndpointStatus,
@@ -509,7 +507,7 @@ class AsyncClient(Generic[V]):
                 With 0, only the changes made after the watch starts are delivered.
             prev_kv: Include the key's previous state in each event.
         """
-        start = parse_moment(start_revision) if isinstance(start_revision, str) else start_revision
+        start = model.moments.parse_moment(start_revision) if isinstance(start_revision, str) else start_revision
         if isinstance(start, int):
             _check_revision(start)
             revision = start
@@ -655,7 +653,7 @@ class AsyncClient(Generic[V]):
         unchanged_since: Moment | None = None,
         atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> Plan[V]:
+    ) -> "model.changes.Plan[V]":
         """Atomically set many keys, as `kv-client import` does.
 
         As with `put`, a key that has a TTL or a lease becomes permanent. A permanent key that already has the given
@@ -689,7 +687,7 @@ class AsyncClient(Generic[V]):
         unchanged_since: Moment | None = None,
         atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> Plan[V]:
+    ) -> "model.changes.Plan[V]":
         """Atomically copy a key, or the keys under a prefix, as `kv-client cp` does.
 
         Keys at the destination are overwritten, and the destination's other keys are kept. Keys with a TTL or a lease
@@ -721,7 +719,7 @@ class AsyncClient(Generic[V]):
         unchanged_since: Moment | None = None,
         atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> Plan[V]:
+    ) -> "model.changes.Plan[V]":
         """Atomically copy keys and delete the originals, as `kv-client mv` does. See `copy`."""
         change = api.copy.Copy(
             to_bytes(source), to_bytes(destination), is_folder=prefix, deletes_source=True, excluded=_to_keys(exclude)
@@ -730,20 +728,20 @@ class AsyncClient(Generic[V]):
 
     async def _change_many(
         self,
-        run: Callable[..., Coroutine[Any, Any, Plan]],
+        run: "Callable[..., Coroutine[Any, Any, model.changes.Plan]]",
         unchanged_since: Moment | None,
         timeout: Duration | None,
         *,
         dry_run: bool,
         atomic: bool,
-    ) -> Plan[V]:
+    ) -> "model.changes.Plan[V]":
         """Call `run` with a `KeyReader` and the options of a planner, and decode the plan that it returns."""
         reader = api.plan.KeyReader(self._connections, self.prefix, self._context.timeout_or_default(timeout))
         base = None
         if unchanged_since is not None:
             base, _ = await self._resolve(unchanged_since, timeout)
         plan = await self._dispatcher.run_on_loop(run(reader, unchanged_since=base, dry_run=dry_run, atomic=atomic))
-        return decode_plan(self._values, plan)
+        return model.changes.decode_plan(self._values, plan)
 
     async def delete(self, key: Text, *, prefix: bool = False, timeout: Duration | None = None) -> DeleteResult:
         """Delete one key. With `prefix=True`, atomically delete all keys that start with `key`.
@@ -969,7 +967,7 @@ class AsyncClient(Generic[V]):
         *,
         prefix: bool = False,
         timeout: Duration | None = None,
-    ) -> Diff[V]:
+    ) -> "model.changes.Diff[V]":
         """Compare a key or prefix at two revisions or points in time.
 
         A key that was changed and then changed back to the same value is not reported.
@@ -997,7 +995,7 @@ class AsyncClient(Generic[V]):
         unchanged_since: Moment | None = None,
         atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> Plan[V]:
+    ) -> "model.changes.Plan[V]":
         """Atomically restore a key or prefix to its earlier values.
 
         The rollback is a new write, so watchers see it and it can be rolled back too.
@@ -1050,7 +1048,7 @@ class AsyncClient(Generic[V]):
         else:
             raise ValueError("pass either `to` or `changes`, not both")
         plan = await self._dispatcher.run_on_loop(work)
-        return decode_plan(self._values, plan)
+        return model.changes.decode_plan(self._values, plan)
 
     # Leases and coordination
 

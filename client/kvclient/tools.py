@@ -14,14 +14,13 @@ from typing import TypeVar, Unpack
 
 from kvproto.etcd import rpc_pb2 as rpc
 
-from kvclient import api, blocking, recipes
+from kvclient import api, blocking, model, recipes
 from kvclient._connection import calls
 from kvclient._connection.retry import CONNECTION_FAILURES, MESSAGE_TOO_LARGE, PERMISSION_DENIED, to_error
 from kvclient.blocking._base import run_inline
 from kvclient.blocking.client import Client
 from kvclient.errors import KvError
 from kvclient.model.keys import KeyRange
-from kvclient.model.reports import Contender
 from kvclient.model.results import RangeResult, TxnResult
 from kvclient.model.transaction import TransactionBuilder
 from kvclient.options import ClientOptions
@@ -69,7 +68,7 @@ class CommandClient(Client[bytes]):
             request.compare.add(key=start, range_end=end, target="VERSION", result="EQUAL", version=0)
         return self._call(calls.Call(calls.TXN_METHOD, request, rpc.TxnResponse, parse, is_read=False))
 
-    def list_locks(self, prefix: bytes) -> tuple[dict[bytes, list[Contender]], list[bytes]]:
+    def list_locks(self, prefix: bytes) -> "tuple[dict[bytes, list[model.reports.Contender]], list[bytes]]":
         """Return the contenders of each lock under `prefix`, and the names of the locks that are partly unreadable."""
         return self._run(recipes.lock_list.read_queues(self._inner._connections, prefix))
 

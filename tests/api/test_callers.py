@@ -4,8 +4,8 @@ import json
 
 import pytest
 from click.testing import CliRunner
+from kvcli.program import main as kv_client
 from kvclient import Client
-from kvclient.cli.program import main as kv_client
 
 from kvstore.api.callers import TOP_CALLERS, CallerMetrics
 from kvstore.callers import Scheduler

@@ -298,8 +298,9 @@ def methods_with_a_prefix_flag() -> list[str]:
 @pytest.mark.parametrize("name", methods_with_a_prefix_flag())
 def test_prefix_given_in_place_of_the_flag_does_not_select_every_key(client, name):
     client.put("other", "")
+    second = {"diff": [1], "rollback": [1], "copy": ["b"], "move": ["b"]}
     with pytest.raises(TypeError, match=r"\('user/', prefix=True\)"):
-        getattr(client, name)("", *[1] if name in ("diff", "rollback") else [], prefix="user/")
+        getattr(client, name)("", *second.get(name, []), prefix="user/")
     assert client.get("other")
 
 

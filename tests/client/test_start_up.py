@@ -58,7 +58,7 @@ def test_application_with_a_client_has_imported_every_feature(client):
         print(*loaded)
     """
     modules = {module.name for module in pkgutil.walk_packages(kvclient.__path__, "kvclient.")}
-    only_for_commands = {"tools", "recipes.lock_list", "shared.inheritance", "model.upgrades"}
+    only_for_commands = {"tools", "recipes.lock_list", "model.upgrades"}
     assert modules - set(run(program).split()) == {f"kvclient.{name}" for name in only_for_commands}
 
 

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from kvcli.program import main as kv_client
 from kvclient import Client, Compacted, PermissionDenied
-from kvclient.cli.program import main as kv_client
 
 import kvstore
 from kvstore.admin.check import check_backup

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner, Result
-from kvclient import Client, QuotaExceeded
 from kvcli.program import main as kv_client
+from kvclient import Client, QuotaExceeded
 
 from tests.e2e.clusters import kv_admin
 from tests.e2e.nodes import Node, peer_list, unstarted_nodes

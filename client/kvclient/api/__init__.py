@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from kvclient.shared.submodules import import_on_first_use
+from kvclient._submodules import import_on_first_use
 
 if TYPE_CHECKING:
     from kvclient.api import auth as auth

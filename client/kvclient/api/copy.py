@@ -29,11 +29,12 @@ class Copy:
 
     async def run(self, reader: KeyReader, *, unchanged_since: int | None, dry_run: bool, atomic: bool) -> Plan:
         """Make the change, with the options and the errors of `Client.copy`."""
+        scope = key_or_prefix(reader.namespace + self.source, prefix=self.is_folder)
         self._check_names(atomic=atomic)
         planner = Planner(
             reader,
             partial(self._compare, reader),
-            key_or_prefix(reader.namespace + self.source, prefix=self.is_folder),
+            scope,
             often_empty=prefix_range(reader.namespace + self.destination) if self.is_folder else None,
         )
         return await planner.run(unchanged_since, dry_run=dry_run, atomic=atomic)

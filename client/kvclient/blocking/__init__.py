@@ -5,7 +5,7 @@ Add a public method, or edit its signature or its docstring, only in the twin, a
 
 from typing import TYPE_CHECKING
 
-from kvclient.shared.submodules import import_on_first_use
+from kvclient._submodules import import_on_first_use
 
 if TYPE_CHECKING:
     from kvclient.blocking import api as api

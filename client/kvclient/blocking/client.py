@@ -11,13 +11,12 @@ from os import PathLike
 from types import EllipsisType
 from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
-from kvclient import blocking, recipes
+from kvclient import blocking, model, recipes
 from kvclient._connection.bridge.dispatcher import BlockingDispatcher
 from kvclient._connection.calls import RangeOptions
 from kvclient.async_client import AsyncClient, describe_client
 from kvclient.blocking._base import Blocking, Runner, iterate_inline, run_inline, started
 from kvclient.model.arguments import CHECK_INTERVAL_S, DEFAULT_TTL_S, Duration, LeaseRef, Moment
-from kvclient.model.changes import Diff, Plan
 from kvclient.model.keys import Text
 from kvclient.model.results import (
     DeleteResult,
@@ -561,7 +560,7 @@ class Client(Blocking[AsyncClient[V]]):
         unchanged_since: Moment | None = None,
         atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> Plan[V]:
+    ) -> "model.changes.Plan[V]":
         """Atomically set many keys, as `kv-client import` does.
 
         As with `put`, a key that has a TTL or a lease becomes permanent. A permanent key that already has the given
@@ -603,7 +602,7 @@ class Client(Blocking[AsyncClient[V]]):
         unchanged_since: Moment | None = None,
         atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> Plan[V]:
+    ) -> "model.changes.Plan[V]":
         """Atomically copy a key, or the keys under a prefix, as `kv-client cp` does.
 
         Keys at the destination are overwritten, and the destination's other keys are kept. Keys with a TTL or a lease
@@ -644,7 +643,7 @@ class Client(Blocking[AsyncClient[V]]):
         unchanged_since: Moment | None = None,
         atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> Plan[V]:
+    ) -> "model.changes.Plan[V]":
         """Atomically copy keys and delete the originals, as `kv-client mv` does. See `copy`."""
         return run_inline(
             partial(
@@ -765,7 +764,7 @@ class Client(Blocking[AsyncClient[V]]):
         *,
         prefix: bool = False,
         timeout: Duration | None = None,
-    ) -> Diff[V]:
+    ) -> "model.changes.Diff[V]":
         """Compare a key or prefix at two revisions or points in time.
 
         A key that was changed and then changed back to the same value is not reported.
@@ -792,7 +791,7 @@ class Client(Blocking[AsyncClient[V]]):
         unchanged_since: Moment | None = None,
         atomic: bool = True,
         timeout: Duration | None = None,
-    ) -> Plan[V]:
+    ) -> "model.changes.Plan[V]":
         """Atomically restore a key or prefix to its earlier values.
 
         The rollback is a new write, so watchers see it and it can be rolled back too.

@@ -183,8 +183,8 @@ class NothingToCopy(NotFound):
     """A `copy` or `move` wrote nothing, because its source or one of its excluded names matches no permanent key."""
 
 
-class DestinationHasLease(FailedPrecondition):
-    """A `copy` or `move` wrote nothing, because a key that it would overwrite has a TTL or a lease."""
+class KeyHasLease(FailedPrecondition):
+    """A `put_many`, `copy` or `move` wrote nothing, because a key that it would set has a TTL or a lease."""
 
 
 class PermissionDenied(RequestRejected):

@@ -44,8 +44,8 @@ class CommandClient(Client[bytes]):
         return self._run(api.reads.read_keys(connections, keys, revision=revision, serializable=serializable))
 
     def readable_ranges(self) -> list[KeyRange] | None:
-        """Return the key ranges that the user may read, or None if the server is etcd, which does not report them."""
-        return self._run(api.reads.reported_ranges(self._inner._connections))
+        """Return the key ranges that the user may read, or None if they cannot be found out."""
+        return self._run(api.reads.readable_ranges(self._inner._connections))
 
     def swap(self, key: bytes, expected: bytes | None, new: bytes, *, keep_ttl: bool) -> TxnResult:
         """Do the same as `compare_and_swap`, but return the transaction's result, which has the key on a mismatch."""

@@ -6,7 +6,7 @@ from functools import partial
 from typing import Any, Final
 
 import click
-from kvclient.errors import DestinationHasLease, NothingToCopy, PartlyApplied, PermissionDenied
+from kvclient.errors import NothingToCopy, PartlyApplied, PermissionDenied
 from kvclient.model.changes import Plan, split_into_steps
 from kvclient.model.keys import prefix_range
 from kvclient.tools import CommandClient
@@ -140,9 +140,6 @@ def _copy(
         except NothingToCopy as error:
             refuse_carriage_return(source)
             fail(ExitCode.NEGATIVE_RESULT, error.message + ("" if is_folder else prefix_hint(source)))
-        except DestinationHasLease as error:
-            advice = "delete it first, or leave it out with --exclude" if is_folder else "delete it first"
-            fail(ExitCode.FAILED, f"nothing was written: {error.message}; {advice}")
 
     plan = run(dry_run=True)
     overwritten_count = sum(item.old is not None and item.new is not None for item in plan.differences)

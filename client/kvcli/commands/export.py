@@ -317,7 +317,7 @@ def import_(
     """Import keys from YAML, JSON, TOML, .env or JSON Lines.
 
     Reads FILE or standard input, shows the changes, and writes them in one transaction. Keys that already have the
-    right value are not written. A key in FILE that has a TTL or a lease becomes permanent. --prune never deletes such
+    right value are not written. If a key in FILE has a TTL or a lease, the import fails. --prune never deletes such
     a key, so it leaves locks alone.
 
     Nested names are joined by "/", so db: {port: 5432} sets the key db/port under FOLDER. A scalar is stored as text,
@@ -437,8 +437,8 @@ def _merge_sources(
     layers = [_read_layer(source, folder, document, in_steps=in_steps) for source in sources]
     _check_document(document, layers, is_yaml=any(source.file_format == "yaml" for source in sources))
     for source, layer in zip(sources, layers, strict=True):
-        # An empty file of settings simply overrides nothing. An empty pipe or export is what a failed command leaves.
-        is_empty_pipe = (source.is_piped or source.is_stdin) and not source.start.strip()
+        # An empty file of settings simply overrides nothing. But a failed export leaves nothing, or `{}`.
+        is_empty_pipe = (source.is_piped or source.is_stdin) and source.start.strip() in (b"", b"{}")
         if not layer.values and (is_empty_pipe or layer.tree is None):
             _refuse_no_keys(source.name)
         with _reading(source.name):

@@ -63,7 +63,7 @@ def ls(settings: Settings, folder: bytes, *, prefix: bytes | None) -> None:
         first_name = next(names, None)
     except PermissionDenied as error:
         denial = error
-        parts = _readable_parts(settings, client, prefix)
+        parts = parts_within(prefix_range(prefix), client.readable_ranges() or [])
         names = _list_folder(client, prefix, parts)
         first_name = next(names, None)
     if first_name is None and folder != prefix and _is_readable_key(client, folder):
@@ -92,20 +92,6 @@ def _is_readable_key(client: CommandClient, key: bytes) -> bool:
         return bool(client.range(key, key + b"\0", count_only=True))
     except PermissionDenied:  # a permission for the folder app/ does not cover the key app
         return False
-
-
-def _readable_parts(settings: Settings, client: CommandClient, folder: bytes) -> list[KeyRange]:
-    """Return the parts of a folder that the user may read."""
-    ranges = client.readable_ranges()
-    if ranges is None and settings.credentials.user:
-        ranges = _granted_ranges(client, settings.credentials.user.partition(":")[0])
-    return parts_within(prefix_range(folder), ranges or [])
-
-
-def _granted_ranges(client: CommandClient, user: str) -> list[KeyRange]:
-    """Return the key ranges that the roles of `user` may read. Users may look up their own roles, on etcd too."""
-    permissions = (each for role in client.auth.user_roles(user) for each in client.auth.role_permissions(role))
-    return [KeyRange(each.key, each.range_end or each.key + b"\0") for each in permissions if each.access != "write"]
 
 
 def _list_folder(client: CommandClient, folder: bytes, parts: Iterable[KeyRange]) -> Iterator[bytes]:

@@ -23,11 +23,13 @@ from kvcli.common import (
     ExitCode,
     Settings,
     fail,
+    is_bare_name,
     parse_value,
     prefix_hint,
     preview,
     print_error,
     refuse_carriage_return,
+    to_folder,
     until_interrupted,
 )
 from kvcli.output import render
@@ -80,7 +82,7 @@ def wait(
     if limit_s is None and "timeout" in settings.credentials.on_command_line:  # it came before the command's name
         limit_s = settings.timeout_s
 
-    if absent and not key.endswith(b"/"):
+    if absent and is_bare_name(key):
         denials.note_keys([(key, False), (key + b"/", True)])
     client = settings.connect(writes=False, spreads=not keep_endpoint_order)
     waiter = _Waiter(client, key, settings.timeout_s, deadline=math.inf if limit_s is None else monotonic() + limit_s)
@@ -148,8 +150,6 @@ class _Waiter:
         while True:
             kv, revision = self._find_any_key()
             if kv is None:
-                if not self._key.endswith(b"/"):
-                    _refuse_mistaken_key(self._key)
                 refuse_carriage_return(self._key)
                 return revision
             if deleted_at and kv.create_revision > deleted_at:  # there may have been no key at all in between
@@ -162,10 +162,10 @@ class _Waiter:
 
     def _find_any_key(self, revision: int = 0) -> tuple[KeyValue | None, int]:
         """Return the key or a key in its folder, and the revision at which both were read."""
-        if self._key.endswith(b"/"):
-            return self._read_first(prefix_range(self._key), revision)
-        in_folder, revision = self._read_first(prefix_range(self._key + b"/"), revision)
-        return (in_folder, revision) if in_folder else self._read_first(single_key(self._key), revision)
+        kv, revision = self._read_first(prefix_range(to_folder(self._key, allows_carriage_return=True)), revision)
+        if kv is None and is_bare_name(self._key):
+            return self._read_first(single_key(self._key), revision)
+        return kv, revision
 
     def _read_first(self, keys: KeyRange, revision: int = 0) -> tuple[KeyValue | None, int]:
         timeout_s = min(self._timeout_s, request_timeout_s(self._deadline - monotonic()))

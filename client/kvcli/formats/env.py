@@ -35,8 +35,8 @@ _QUOTED: Final = re.compile(_UP_TO_VALUE + r"""(?:'|"(?P<escaped>(?:\\.|[^"\\])*
 _ESCAPE: Final = re.compile(r"""\\([\\'"abfnrtv$`])""")
 _ESCAPED_DOLLAR: Final = "\udc24"  # stands for `\$` until the variables are expanded; decoded UTF-8 has no surrogates
 _ESCAPED_CHARACTERS: Final = dict(zip("abfnrtv$", "\a\b\f\n\r\t\v" + _ESCAPED_DOLLAR, strict=True))
-# The beginning of a Windows path: C:\, .\, ..\, %NAME%\ or \\host\.
-_WINDOWS_PATH: Final = re.compile(r"(?:[A-Za-z]:|\.\.?|%\w++%)\\|\\\\[\w.$-]++\\(?!\\)")
+# The beginning of a Windows path whose backslashes are not doubled: C:\, .\, ..\, %NAME%\ or \\host\.
+_WINDOWS_PATH: Final = re.compile(r"(?:[A-Za-z]:|\.\.?|%\w++%|\\\\[\w.$?-]++)\\(?!\\)")
 
 
 def parse_env(text: str) -> Document:
@@ -99,16 +99,11 @@ def _check_binding(binding: Binding, quoted: re.Match[str] | None, line: int) ->
     if is_malformed:
         hint = "; put a value that has backslashes in single quotes" if escaped and "\\" in escaped else ""
         raise FormatError(f"line {line}: expected NAME=VALUE, with any quotes closed{hint}")
-    if escaped and _is_garbled_path(escaped):
+    if escaped and _WINDOWS_PATH.match(escaped) and _ESCAPE.search(escaped):
         raise FormatError(
             f"{describe(binding.key or '', line)} looks like a Windows path, but in double quotes a backslash begins "
             "an escape; put the value in single quotes"
         )
-
-
-def _is_garbled_path(escaped: str) -> bool:
-    """Return whether escapes would change a Windows path whose backslashes are not all doubled."""
-    return bool(_WINDOWS_PATH.match(escaped) and "\\" in escaped.replace("\\\\", "") and _ESCAPE.search(escaped))
 
 
 def _unescape(escaped: str) -> str:

@@ -205,9 +205,7 @@ def _origin(kv: KeyValue | None) -> str:
     """Say where one side of a diff comes from. A value without a revision comes from the imported file."""
     if kv is None:
         return "absent"
-    if not kv.mod_revision:
-        return "file"
-    return f"revision {kv.mod_revision}" + (", temporary" if kv.lease else "")
+    return f"revision {kv.mod_revision}" if kv.mod_revision else "file"
 
 
 def _lines(kv: KeyValue | None) -> list[bytes]:

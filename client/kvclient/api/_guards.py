@@ -50,6 +50,10 @@ class Guards:
         """Require that `key` exists and has a lease."""
         self._add(rpc.Compare(key=key, target="LEASE", result="NOT_EQUAL", lease=0))
 
+    def require_no_lease(self, key: bytes) -> None:
+        """Require that `key` is permanent or absent."""
+        self._add(rpc.Compare(key=key, target="LEASE", result="EQUAL", lease=0))
+
     def require_no_put_after(self, keys: KeyRange, revision: int) -> None:
         """Require that no key in a range is newer than `revision`."""
         start, end = keys

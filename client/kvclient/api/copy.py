@@ -4,8 +4,8 @@ from collections.abc import Collection
 from dataclasses import dataclass, replace
 from functools import partial
 
-from kvclient.api.plan import KeyReader, Pairs, Planner
-from kvclient.errors import Code, DestinationHasLease, NothingToCopy
+from kvclient.api.plan import KeyReader, Pairs, Planner, require_permanent
+from kvclient.errors import Code, NothingToCopy
 from kvclient.model.changes import Difference, Plan
 from kvclient.model.keys import key_or_prefix, prefix_range, to_printable
 from kvclient.model.results import KeyValue
@@ -84,10 +84,7 @@ class Copy:
             raise _nothing(reader, f"'{shown}' has nothing to copy: {reason}")
 
         async for kv in reader.get_each([reader.namespace + key for key in copies], revision):
-            # The planner would skip such a key, and a move would then delete the only copy of the source's value.
-            if kv.lease:
-                message = f"'{to_printable(kv.key)}' has a TTL or a lease, and so cannot be overwritten"
-                raise DestinationHasLease(code=Code.FAILED_PRECONDITION, message=message, endpoint=reader.endpoint)
+            require_permanent(reader, kv)
             stored[kv.key] = kv
         wanted |= copies
         for key in sorted(wanted):

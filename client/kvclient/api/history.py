@@ -29,7 +29,7 @@ from kvproto.methods import PATHS
 from kvclient._connection import calls
 from kvclient._connection.manager import ConnectionManager
 from kvclient.api.plan import KeyReader, Pairs, Planner, pair_up
-from kvclient.api.reads import reported_ranges
+from kvclient.api.reads import readable_ranges
 from kvclient.api.watch import AsyncWatch, WatchCursor
 from kvclient.errors import (
     Code,
@@ -279,12 +279,10 @@ class History(Generic[V]):
     ) -> tuple[list[Event[bytes]], int]:
         """Return about one page of events, and the first revision of the next page. No revision spans two pages.
 
-        With `other_keys`, return the events of that range instead, with their full keys and their `prev_kv`.
+        With `other_keys`, return the events of that range instead, with their full keys.
         """
-        if other_keys is None:
-            cursor = WatchCursor(self._keys, start_revision=first_revision, prev_kv=False, namespace=self._namespace)
-        else:
-            cursor = WatchCursor(other_keys, start_revision=first_revision, prev_kv=True)
+        keys, namespace = (self._keys, self._namespace) if other_keys is None else (other_keys, b"")
+        cursor = WatchCursor(keys, start_revision=first_revision, prev_kv=False, namespace=namespace)
         watch = AsyncWatch[bytes](self._connections, cursor, timeout_s=self._timeout_s)
         events: list[Event[bytes]] = []
         size_bytes = 0
@@ -497,14 +495,14 @@ class History(Generic[V]):
 
         After `mv a/ b/`, for example, a rollback of `b/` alone would leave both folders empty.
         """
-        others = await self._events_elsewhere(revision)
+        others = await self._changes_elsewhere(revision)
         if others and not self._keys.range_end:
             # Whoever names one key of an import or of a range delete means that key alone. Only a move is inseparable.
-            was_put = await self._reader.count(self._keys, revision)
-            if not was_put or all(event.kv for event in others):
+            values = {kv.value async for kv in self._reader.scan(self._keys, revision)}
+            if not any(item.old and not item.new and item.old.value in values for item in others):
                 return
         if others:
-            keys = tuple(sorted({event.key for event in others}))
+            keys = tuple(sorted({item.key for item in others}))
             more = f" and {len(keys) - 1} more" if len(keys) > 1 else ""
             message = (
                 f"the last change of {self._name}, in revision {revision}, also changed '{to_printable(keys[0])}'{more}"
@@ -518,19 +516,25 @@ class History(Generic[V]):
             )
             raise error
 
-    async def _events_elsewhere(self, revision: int) -> list[Event[bytes]]:
-        """Return the events of `revision` for all other permanent keys that the user may read."""
+    async def _changes_elsewhere(self, revision: int) -> list[Difference[bytes]]:
+        """Return what `revision` did to the other permanent keys that the user may read. Only a delete has an `old`."""
         everything = prefix_range(b"")
         start, end = self._keys.key, self._keys.range_end or self._keys.key + b"\0"
         around = [KeyRange(everything.key, start)] if start > everything.key else []
         around += [KeyRange(end, NO_END)] if end != NO_END else []
-        readable = await reported_ranges(self._connections) or [everything]
+        readable = await readable_ranges(self._connections) or [everything]
 
         events = []
         for keys in (part for side in around for part in parts_within(side, readable)):
-            with suppress(PermissionDenied):  # etcd does not report what the user may read
+            with suppress(PermissionDenied):  # etcd does not say what the user of a certificate may read
                 events += (await self._replay(revision, revision, other_keys=keys))[0]
-        return [event for event in events if not is_leased(Difference(event.key, event.prev_kv, event.kv))]
+
+        olds = {}
+        if deleted := sorted(event.key for event in events if event.kv is None):
+            reader = KeyReader(self._connections, b"", self._timeout_s)
+            olds = {kv.key: kv async for kv in reader.get_each(deleted, revision - 1)}
+        changes = (Difference(event.key, olds.get(event.key), event.kv) for event in events)
+        return [item for item in changes if not is_leased(item)]
 
     async def _find_last_change(self, current: dict[bytes, KeyValue], *, start: int, end: int, base: int) -> int:
         """Return the newest revision in (start, end] that a rollback can undo, or 0 if there is none.

@@ -5,7 +5,7 @@ commits in a transaction. Its callers differ only in where the wanted values com
 on etcd's reads and transactions.
 
 - A *guard* is a comparison that rejects the transaction if data has changed since the planner read it.
-- A *blind* write overwrites a key whatever it holds, and so has no guard.
+- A *blind* write overwrites a key whatever its value. Its guard requires only that the key has no lease.
 - A *step* is a transaction that makes some of a plan's writes, and guards only the keys that it writes. With
   `atomic=False`, a plan that is too large for one transaction is committed in several steps.
 """
@@ -23,6 +23,7 @@ from kvclient.api._guards import PARTS_MAX, Guards, NewKeyGuard, never_run, over
 from kvclient.errors import (
     Code,
     FutureRevision,
+    KeyHasLease,
     KvError,
     PartlyApplied,
     PermissionDenied,
@@ -167,8 +168,6 @@ class Planner:
         scope: The range in which a newly created key would change the plan, such as the prefix that is rolled back. The
             range includes the namespace. If the plan concerns only a fixed list of keys, pass the range of any one of
             those keys.
-        replaces_leases: Whether a key with a lease is given its wanted value, and thereby becomes permanent. Otherwise
-            such a key is skipped. A key with a lease is never deleted.
         overwrites: Whether to retry even if the new plan has different writes. Such a plan must have only puts.
         often_empty: A range to which the plan writes, and which often has no keys yet. If so, one guard for the range
             replaces the guards of its keys, and a larger change fits in one transaction.
@@ -180,14 +179,12 @@ class Planner:
         compare: Callable[[int], Pairs],
         scope: KeyRange,
         *,
-        replaces_leases: bool = False,
         overwrites: bool = False,
         often_empty: KeyRange | None = None,
     ) -> None:
         self._reader = reader
         self._compare = compare
         self._scope = scope
-        self._replaces_leases = replaces_leases
         self._overwrites = overwrites
         self._often_empty = often_empty
         self._leased_gaps: set[bytes] = set()  # shared by all attempts; see `NewKeyGuard`
@@ -235,9 +232,9 @@ class Planner:
             if new_key_guard and item.old and _contains(self._scope, key):
                 new_key_guard.add_key(key, is_leased=bool(item.old.lease))
             was_modified = overwrite_since is not None and _mod_revision(item) > overwrite_since
-            is_written = (self._differs(item) or was_modified) and not self._skips(item)
-            if not (is_blind and is_written) and not (empty_range and _contains(empty_range, key)):
-                self._add_guard(guards, item)
+            is_written = (differs(item) or was_modified) and not is_leased(item)
+            if not (empty_range and _contains(empty_range, key)):
+                self._add_guard(guards, item, is_blind=is_blind and is_written)
             if is_written:
                 writes.append(item)
             elif differs(item):
@@ -245,22 +242,17 @@ class Planner:
         if new_key_guard:
             new_key_guard.finish()
 
-        plan = Plan(revision, tuple(filter(self._differs, writes)), tuple(leased_keys))
+        plan = Plan(revision, tuple(filter(differs, writes)), tuple(leased_keys))
         return _Attempt(plan, writes, guards, is_blind)
 
-    def _skips(self, item: Difference[bytes]) -> bool:
-        return is_leased(item) and not (self._replaces_leases and item.new)
-
-    def _differs(self, item: Difference[bytes]) -> bool:
-        """Return whether the key lacks its wanted value, or has it only until a lease ends that is to be replaced."""
-        return differs(item) or (is_leased(item) and not self._skips(item))
-
-    def _add_guard(self, guards: Guards, item: Difference[bytes]) -> None:
+    def _add_guard(self, guards: Guards, item: Difference[bytes], *, is_blind: bool = False) -> None:
         """Add the guard that fails if a concurrent write would change what the plan must do with this key."""
         key = self._reader.namespace + item.key
         if item.new and item.new.lease:
             return  # the wanted entry has a lease, so the plan skips this key whatever happens to it
-        if not self._skips(item):
+        if is_blind:
+            guards.require_no_lease(key)
+        elif not is_leased(item):
             guards.require_revision(key, _mod_revision(item))
         elif item.new or not self._scope.range_end:
             # The plan skips this key because it has a lease, so require that the key still has a lease at the commit.
@@ -341,7 +333,7 @@ class Planner:
         olds = (calls.strip_namespace(kv, self._reader.namespace) for kv in overwritten_keys(response))
         old_by_key = {kv.key: kv for kv in olds}
         writes = (replace(item, old=old_by_key.get(item.key)) for item in attempt.writes)
-        return replace(plan, differences=tuple(filter(self._differs, writes)))
+        return replace(plan, differences=tuple(filter(differs, writes)))
 
     async def _commit_in_steps(self, plan: Plan) -> Plan:
         """Commit in several transactions. Raise `PartlyApplied` if a step fails after an earlier step was written."""
@@ -387,7 +379,8 @@ class Planner:
             keys = [self._reader.namespace + item.key for item in writes]
             current = await self._reader.probe(self._scope.key)
             stored = {kv.key: kv async for kv in self._reader.get_each(keys, current)}
-            remaining = [item for item in writes if self._differs(replace(item, old=stored.get(item.key)))]
+            now = {item.key: replace(item, old=stored.get(item.key)) for item in writes}
+            remaining = [item for item in writes if differs(now[item.key]) or is_leased(now[item.key])]
             if len(remaining) == len(writes):
                 raise self._conflict(plan, "a key")
             writes = remaining
@@ -399,9 +392,8 @@ class Planner:
         The transaction's guards check only the keys in `writes`.
         """
         guards = Guards()
-        if not self._overwrites:
-            for item in writes:
-                self._add_guard(guards, item)
+        for item in writes:
+            self._add_guard(guards, item, is_blind=self._overwrites)
         return _Attempt(plan, writes, guards)
 
     async def _split_until_allowed(self, plan: Plan, writes: list[Difference[bytes]]) -> list[list[Difference[bytes]]]:
@@ -483,11 +475,10 @@ class Planner:
     def _too_large(self, attempt: _Attempt, reason: str) -> PlanTooLarge:
         writes = attempt.writes
         subject = f"'{to_printable(writes[0].key)}'" if len(writes) == 1 else f"{len(writes)} keys"
-        if len(writes) == 1 and attempt.guards.count <= 1:
+        if attempt.guards.count == 1:
             remedy = "raise the servers' --max-request-bytes"
         else:
-            if attempt.guards.count:
-                subject += f", with {attempt.guards.count} checks for concurrent changes,"
+            subject += f", with {attempt.guards.count} checks for concurrent changes,"
             remedy = (
                 "pass --in-steps (in Python, atomic=False) to split it into several transactions, "
                 "each of which checks only the keys that it writes"
@@ -520,13 +511,30 @@ async def put_many(
         for key in keys:
             yield KeyValue(key, values[key], create_revision=0, mod_revision=0, version=0, lease=0)
 
-    def compare(revision: int) -> Pairs:
+    async def compare(revision: int) -> Pairs:
         stored = reader.get_each(stored_keys, revision) if prune is None else reader.scan(scope, revision)
-        return pair_up(stored, wanted())
+        async for item in pair_up(stored, wanted()):
+            if item.new and item.old:
+                require_permanent(reader, item.old)
+            yield item
 
     overwrites = prune is None and unchanged_since is None
-    planner = Planner(reader, compare, scope, replaces_leases=True, overwrites=overwrites)
+    planner = Planner(reader, compare, scope, overwrites=overwrites)
     return await planner.run(unchanged_since, dry_run=dry_run, atomic=atomic)
+
+
+def require_permanent(reader: KeyReader, kv: KeyValue) -> None:
+    """Raise `KeyHasLease` if a key that the caller wants to set has a lease.
+
+    The planner would skip the key, and its value would be gone when the lease ends. Overwriting the key would take it
+    from the process that holds it, and no rollback could give it back.
+    """
+    if kv.lease:
+        message = (
+            f"'{to_printable(kv.key)}' has a TTL or a lease, and so cannot be overwritten; "
+            "make it permanent with a put, delete it, or leave it out"
+        )
+        raise KeyHasLease(code=Code.FAILED_PRECONDITION, message=message, endpoint=reader.endpoint)
 
 
 def _contains(keys: KeyRange, key: bytes) -> bool:

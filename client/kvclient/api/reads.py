@@ -7,13 +7,33 @@ from kvproto.methods import PATHS
 
 from kvclient._connection import calls
 from kvclient._connection.manager import ConnectionManager
-from kvclient.errors import PermissionDenied
-from kvclient.model.keys import KeyRange
+from kvclient.api.auth import AsyncAuth
+from kvclient.errors import FailedPrecondition, PermissionDenied
+from kvclient.model.keys import KeyRange, prefix_range
 from kvclient.model.results import KeyValue, RangeResult
 from kvclient.model.transaction import TXN_OPERATIONS_MAX
 
 
-async def reported_ranges(connections: ConnectionManager) -> list[KeyRange] | None:
+async def readable_ranges(connections: ConnectionManager) -> list[KeyRange] | None:
+    """Return the key ranges that the user may read. Return None if the server is etcd, and no password is in use."""
+    ranges = await _reported_ranges(connections)
+    user = connections.context.credentials.user
+    return await _granted_ranges(AsyncAuth(connections), user) if ranges is None and user else ranges
+
+
+async def _granted_ranges(auth: AsyncAuth, user: str) -> list[KeyRange] | None:
+    """Return the key ranges that the roles of `user` may read. Users may look up their own roles, on etcd too."""
+    try:
+        roles = await auth.user_roles(user)
+    except FailedPrecondition:  # there is no such user, so authentication is off
+        return None
+    if "root" in roles:
+        return [prefix_range(b"")]
+    permissions = [each for role in roles for each in await auth.role_permissions(role)]
+    return [KeyRange(each.key, each.range_end or each.key + b"\0") for each in permissions if each.access != "write"]
+
+
+async def _reported_ranges(connections: ConnectionManager) -> list[KeyRange] | None:
     """Return the key ranges that the user may read, or None if the server is etcd, which does not report them."""
 
     def parse(response: rpc.StatusResponse) -> list[KeyRange] | None:

@@ -563,8 +563,7 @@ class Client(Blocking[AsyncClient[V]]):
     ) -> "model.changes.Plan[V]":
         """Atomically set many keys, as `kv-client import` does.
 
-        As with `put`, a key that has a TTL or a lease becomes permanent. A permanent key that already has the given
-        value is not written.
+        A key that already has the given value is not written.
 
         If you pass neither `prune` nor `unchanged_since`, the call overwrites a value that another client writes at the
         same time, as `put` would. Concurrent calls of `put_many` take effect as if one ran after the other, unless they
@@ -577,6 +576,7 @@ class Client(Blocking[AsyncClient[V]]):
                 As everywhere in this library, no `/` is added to the prefix, so name a folder as `"app/"`.
 
         Raises:
+            KeyHasLease: If a key in `values` has a TTL or a lease.
             ValueError: If `values` is empty, or has a key that does not begin with `prune`.
         """
         return run_inline(
@@ -615,7 +615,7 @@ class Client(Blocking[AsyncClient[V]]):
 
         Raises:
             NothingToCopy: If there is no permanent key to copy, or an excluded name matches no key under either prefix.
-            DestinationHasLease: If a key that would be overwritten has a TTL or a lease.
+            KeyHasLease: If a key that would be overwritten has a TTL or a lease.
             ValueError: If a name is empty or both are equal, or if `atomic` is False and one prefix contains the other.
         """
         return run_inline(
@@ -826,8 +826,7 @@ class Client(Blocking[AsyncClient[V]]):
                 Also if `to` is a time before the cluster's first write, since that rollback would delete the keys. If
                 you do want to delete them, pass `to=1`.
             WiderChange: If neither `to` nor `changes` is given, and the last change also wrote keys outside the prefix
-                that the user may read. For a single key, only if that change put the key and deleted another key, as a
-                move does.
+                that the user may read. For a single key, only if that change moved another key's value to it.
             NotFound: If none of the revisions in `changes` wrote to the key or prefix.
             PlanConflict: If the keys changed after `unchanged_since`, after the revisions in `changes`, or during the
                 call. If those changes have already restored all the keys, the call succeeds and writes nothing.

@@ -13,7 +13,7 @@ from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._connection import calls
 from kvclient._connection.manager import ConnectionManager
-from kvclient.api.reads import read_keys, reported_ranges
+from kvclient.api.reads import read_keys, readable_ranges
 from kvclient.model.keys import KeyRange, intersect, key_or_prefix, parts_within
 from kvclient.model.reports import Contender
 from kvclient.model.results import KeyValue
@@ -34,7 +34,7 @@ async def read_queues(
     wanted = key_or_prefix(prefix, prefix=True)
     # If the user may read nothing under the prefix, or the server does not say, scan it anyway. The server then reports
     # any denial.
-    ranges = parts_within(wanted, await reported_ranges(connections) or []) or [wanted]
+    ranges = parts_within(wanted, await readable_ranges(connections) or []) or [wanted]
     revision = 0
     keys_by_queue: dict[KeyRange, list[bytes]] = defaultdict(list)
     for keys in ranges:

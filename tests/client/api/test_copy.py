@@ -1,7 +1,7 @@
 """`Client.copy` and `Client.move`. The tests of `kv-client cp` and `mv` cover their plans in depth."""
 
 import pytest
-from kvclient.errors import DestinationHasLease, NothingToCopy
+from kvclient.errors import KeyHasLease, NothingToCopy
 
 pytestmark = pytest.mark.kv_cluster(nodes=1)
 
@@ -32,7 +32,7 @@ async def test_folder_is_copied_and_moved_within_a_namespace(virtual_cluster):
     [
         ("a/", "b/", {}, NothingToCopy),
         ("a/", "b/", {"prefix": True, "exclude": ["typo"]}, NothingToCopy),
-        ("a/k", "held", {}, DestinationHasLease),
+        ("a/k", "held", {}, KeyHasLease),
         ("", "b/", {"prefix": True}, ValueError),
         ("a/", "a/", {"prefix": True}, ValueError),
         ("a/k", "b", {"exclude": ["k"]}, ValueError),

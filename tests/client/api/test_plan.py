@@ -6,7 +6,7 @@ from itertools import product
 import pytest
 from kvclient import JSON, AsyncClient, Put
 from kvclient.api.plan import Planner
-from kvclient.errors import PartlyApplied, PlanConflict, PlanTooLarge
+from kvclient.errors import KeyHasLease, PartlyApplied, PlanConflict, PlanTooLarge
 
 from tests.waiting import WAIT_S
 
@@ -148,13 +148,14 @@ def test_new_permanent_key_stops_a_small_plan_even_if_steps_are_allowed(client, 
         client.put_many({"a/k": "1"}, prune="a/", atomic=False)
 
 
-def test_without_a_preview_a_busy_key_is_overwritten_even_if_it_gets_a_lease(client, races):
+def test_without_a_preview_a_busy_key_is_overwritten_but_keeps_a_lease(client, races):
     races += [lambda other: other.put("k", "theirs")] * 2
     client.put_many({"k": "1"})
     assert contents(client) == {"k": "1"}
     races.append(lambda other: other.put("k", "theirs", ttl=600))
-    assert client.put_many({"k": "2"}).leased_keys == ()
-    assert (client.get("k").value, client.get("k").lease) == (b"2", 0)
+    with pytest.raises(KeyHasLease):
+        client.put_many({"k": "2"})
+    assert client.get("k").lease
 
 
 def test_large_plan_goes_in_guarded_steps_on_request(client, races):

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import pytest
 from kvclient import AsyncClient, Compacted
-from kvclient.errors import PlanConflict
+from kvclient.errors import KeyHasLease, PlanConflict
 
 from tests.seeds import seeds
 from tests.waiting import WAIT_S
@@ -28,14 +28,11 @@ class Entry(NamedTuple):
     is_leased: bool = False
 
 
-def run_alone(state, wanted, keys, named=()):
-    """Return `state` after `keys` have got their `wanted` entries.
-
-    A key with a lease in either stays as it is, unless the caller has `named` it.
-    """
+def run_alone(state, wanted, keys):
+    """Return `state` after `keys` have got their `wanted` entries. A key with a lease in either stays as it is."""
     result = dict(state)
     for key in keys:
-        if key in named or not any(entry and entry.is_leased for entry in (state.get(key), wanted.get(key))):
+        if not any(entry and entry.is_leased for entry in (state.get(key), wanted.get(key))):
             result[key] = wanted.get(key)
     return {key: entry for key, entry in result.items() if entry}
 
@@ -90,7 +87,7 @@ class World:
         values = {key: self.rng.choice(VALUES) for key in self.rng.sample(KEYS, self.rng.randint(1, 4))}
         wanted = {key: Entry(value) for key, value in values.items()}
         if self.rng.random() < 0.5:
-            await self.check(client.put_many(values), wanted, values, named=values, refusals=(Compacted,))
+            await self.check(client.put_many(values), wanted, values, named=values, refusals=(Compacted, KeyHasLease))
         else:
             await self.check(client.put_many(values, prune=FOLDER), wanted, KEYS, named=values)
 
@@ -98,7 +95,7 @@ class World:
         revision = self.rng.randint(max(1, self.compacted - 3), self.revision)
         await self.check(client.rollback(FOLDER, revision, prefix=True), self.states[revision], KEYS)
 
-    async def check(self, call, wanted, keys, named=(), refusals=(Compacted, PlanConflict)):
+    async def check(self, call, wanted, keys, named=(), refusals=(Compacted, KeyHasLease, PlanConflict)):
         start = self.revision
         plan = None
         with suppress(*refusals):
@@ -112,7 +109,8 @@ class World:
         assert start <= plan.base_revision <= end
         before = self.states[plan.base_revision]
         after = self.states[plan.revision or plan.base_revision]
-        assert after == run_alone(before, wanted, keys, named)
+        assert after == run_alone(before, wanted, keys)
+        assert [after[key] for key in named] == [wanted[key] for key in named]
         assert_shows(plan, before, after)
         self.written_plans += plan.revision is not None
 
@@ -120,7 +118,7 @@ class World:
 def assert_shows(plan, before, after):
     pairs = {key: (value_of(before.get(key)), value_of(after.get(key))) for key in KEYS}
     shown = {item.key: (value_of(item.old), value_of(item.new)) for item in plan.differences}
-    assert shown == {key: (old, new) for key, (old, new) in pairs.items() if before.get(key) != after.get(key)}
+    assert shown == {key: (old, new) for key, (old, new) in pairs.items() if old != new}
 
 
 @pytest.mark.long

@@ -117,15 +117,29 @@ def test_export_of_a_running_application_leaves_out_its_temporary_keys(cli, clie
 
 @pytest.mark.parametrize("temporary", ["db", "other"], ids=["same value", "other value"])
 @pytest.mark.parametrize("options", ["", "--prune --yes", "--in-steps"])
-def test_import_makes_a_temporary_key_that_it_names_permanent(cli, client, temporary, options):
+def test_import_fails_if_a_key_that_it_names_is_temporary(cli, client, temporary, options):
     client.put("app/host", temporary, ttl=600)
-    command, line = ["import", "--prefix", "app/", *options.split()], formats.encode_line(b"app/host", b"db")
+    command = ["import", "--prefix", "app/", *options.split()]
+    lines = formats.encode_line(b"app/a", b"1") + formats.encode_line(b"app/host", b"db")
+    for check in [], ["--dry-run", "--exit-code"]:
+        result = cli(*command, *check, stdin=lines)
+        assert (result.code, "'app/host'" in result.err) == (ExitCode.FAILED, True)
+    assert contents(client) == {"app/host": temporary}
+
+    client.put("app/host", temporary)  # as the error advises
     with client.lock("app/deploy", 600) as lock:
-        assert cli(*command, "--dry-run", "--exit-code", stdin=line).code == ExitCode.NEGATIVE_RESULT
-        assert cli(*command, stdin=line).code == 0
-        assert (client.get("app/host").value, client.get("app/host").lease) == (b"db", 0)
-        assert cli(*command, "--dry-run", "--exit-code", stdin=line).code == 0
+        assert cli(*command, stdin=lines).code == 0
         assert client.get(lock.key)
+    assert contents(client) == {"app/a": "1", "app/host": "db"}
+
+
+@pytest.mark.parametrize("file_format", ["json", "yaml"])
+def test_failed_export_in_a_pipe_prunes_nothing(cli, client, file_format):
+    client.put("prod/password", "only copy")
+    Path("base.json").write_text('{"b": 1}')
+    piped = cli("export", "typo/", "--format", file_format).out
+    result = cli("import", "base.json", "-", "--format", file_format, "--prefix", "prod/", "--prune", "-y", stdin=piped)
+    assert (result.code, contents(client)) == (ExitCode.USAGE, {"prod/password": "only copy"})
 
 
 @pytest.mark.slow

@@ -131,7 +131,7 @@ def test_unambiguous_env_value_is_read(written, value):
     "value",
     [
         *(r"C:\apps\reports", r"C:\new", r"d:\temp\new", r"C:\Users\nina", "C:\\apps\\", r".\new"),
-        *(r"\\host\share", r"\\nas\new", r"%APPDATA%\npm", r"C:\$Recycle.Bin", r"C:\\apps\new"),
+        *(r"\\host\share", r"\\nas\new", r"%APPDATA%\npm", r"C:\$Recycle.Bin", r"\\?\C:\new"),
     ],
 )
 def test_windows_path_in_double_quotes_is_refused_and_single_quotes_keep_it(value):
@@ -150,6 +150,7 @@ def test_windows_path_in_double_quotes_is_refused_and_single_quotes_keep_it(valu
         (r"${UNSET:-\$5}", "$5"),
         (r"\`a\` \"b\" \d", '`a` "b" \\d'),
         (r"C:\\new", r"C:\new"),
+        (r"C:\\app.exe \"arg\"", r'C:\app.exe "arg"'),
         (r"C:\Program Files", r"C:\Program Files"),
     ],
 )

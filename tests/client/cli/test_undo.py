@@ -293,6 +293,8 @@ def test_half_of_a_move_is_not_undone(cli, client, paste, move, target):
 def test_one_key_of_an_import_or_of_a_range_delete_is_undone_alone(cli, client):
     client.put_many(dict.fromkeys(KEYS, "new"))
     cli.ok("rollback", "shop/k", "--yes")
+    client.txn().then(Put("shop/k", "pruning"), Delete("shop*k")).commit()
+    cli.ok("rollback", "shop/k", "--yes")
     client.delete("shop", prefix=True)
     cli.ok("rollback", "shop2/k", "--yes")
     assert {kv.key: kv.value for kv in client.scan("")} == {b"shop2/k": b"new", b"other/k": b"new"}

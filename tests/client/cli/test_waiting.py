@@ -52,7 +52,8 @@ def around_first_watch(monkeypatch, *, before=lambda: None, after=lambda: None) 
         (["app", "--absent"], 1),
         (["ap", "--absent"], 0),
         (["k/", "--absent"], 0),
-        (["app/*", "--absent"], 2),
+        (["ap*", "--absent"], 1),
+        (["cfg:", "--absent"], 1),
         (["app/"], 2),
         (["app/*"], 2),
         (["k\r", "--absent"], 2),
@@ -60,7 +61,7 @@ def around_first_watch(monkeypatch, *, before=lambda: None, after=lambda: None) 
 )
 @pytest.mark.usefixtures("patient_short_waits")
 def test_present_state(cli, client, arguments, code):
-    client.put_many({"k": b"secret\xff", "empty": b"", "app/k": b"v"})
+    client.put_many({"k": b"secret\xff", "empty": b"", "app/k": b"v", "cfg:k": b"v"})
     result = cli("wait", *arguments, "--timeout", "0")
     assert result.code == code
     assert "secret" not in result.err + result.out.decode()

@@ -89,7 +89,7 @@ class BackupJob:
         """
         if not self._recipients:
             for old in folder.versions():
-                if ".db" in old and old.endswith(".age"):
+                if (".db" in old and old.endswith(".age")) or old.endswith(MANIFEST_SUFFIX):
                     refuse_encrypted(folder.describe(old), Position(is_encrypted=True))
         name = new_backup_name(is_encrypted=bool(self._recipients))
         if folder.local_path is None:

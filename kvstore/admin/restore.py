@@ -340,7 +340,10 @@ def _refuse_unclosed_database(backup: Path) -> None:
     that it lacks them.
     """
     database = backup.resolve()
-    if database.name != "state.db" or not has_shutdown_marker(database):
+    # A copy that was made over an earlier copy keeps that copy's marker, so look at the WAL files too.
+    wals = (database.with_name("state.db-wal"), database.with_name("acceptor.db-wal"))
+    has_wal = any(wal.exists() and wal.stat().st_size for wal in wals)
+    if database.name != "state.db" or has_wal or not has_shutdown_marker(database):
         raise UnusableBackup(
             f"{backup} is not a backup, but a database that may lack its node's last writes; make a backup with "
             "`kv-admin force-new-cluster DIR --to-backup FILE`, which also uses the log. DIR is the node's data "

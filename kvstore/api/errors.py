@@ -27,10 +27,10 @@ class OtherHostDenied(AccessDenied):
     code = Code.PERMISSION_DENIED
     # kvclient takes only the prefix "etcdserver: " as proof that a node has refused the request, and not a proxy.
     message = (
-        "etcdserver: permission denied: this node serves only its own host while authentication is disabled. Enable "
-        "authentication from the node's host, require client certificates with --trusted-ca-file and "
-        "--client-cert-auth, or start the node with --insecure if everyone on the network may read and change all "
-        "data"
+        "etcdserver: permission denied: this node serves only its own host while authentication is disabled, and no "
+        "request that a proxy has forwarded. Enable authentication from the node's host, require client certificates "
+        "with --trusted-ca-file and --client-cert-auth, or start the node with --insecure if everyone on the network "
+        "may read and change all data"
     )
 
 

@@ -7,6 +7,7 @@ import socket
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from threading import Event
@@ -189,6 +190,18 @@ def test_loopback_address_on_another_machine_is_another_address(rig, monkeypatch
     monkeypatch.setattr(socket, "gethostname", lambda: "clone")
     with pytest.raises(AdminError, match="If it is a clone"):
         rig.start()
+
+
+@pytest.mark.slow
+def test_member_that_keeps_one_of_its_addresses_is_no_clone(rig, monkeypatch):
+    rig.start()
+    members = Client.members
+
+    def with_other_client_url(client, **options):
+        return tuple(replace(member, client_urls=("http://localhost:1",)) for member in members(client, **options))
+
+    monkeypatch.setattr(Client, "members", with_other_client_url)
+    rig.start()
 
 
 @pytest.mark.slow

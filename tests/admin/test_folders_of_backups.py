@@ -81,6 +81,11 @@ def test_folder_that_is_encrypted_stays_encrypted(kv_cluster, url, tmp_path_fact
         replace_disk(kv_cluster)
 
 
+def test_encrypted_backup_with_any_name_makes_its_folder_encrypted(kv_cluster, directory, tmp_path_factory):
+    back_up(kv_cluster, directory / "nightly.db", new_key(tmp_path_factory.mktemp("keys") / "key.txt").encrypt_to)
+    assert admin("backup", kv_cluster.endpoint(1), directory, "--keep=1").exit_code == 3
+
+
 def test_age_of_an_encrypted_backup_is_checked_without_the_key(kv_cluster, url, tmp_path_factory):
     key, folder = new_key(tmp_path_factory.mktemp("keys") / "key.txt"), Location(url)
     back_up(kv_cluster, url, "--keep=1", key.encrypt_to)
@@ -141,6 +146,7 @@ def test_object_of_another_size_than_was_sent_fails_and_expires_nothing(kv_clust
 def test_remote_place_that_is_no_url_is_refused(kv_cluster, directory, monkeypatch, command):
     monkeypatch.chdir(directory)
     remote = ["backup@host:/srv/archive", "s3:bucket/archive", "nas:b.db", "10.0.0.1:/b", "[::1]:b", "s3//bucket/b"]
+    remote += ["s3:30-days/kv", "nas10:01-daily.db", "10.0.0.15:22/srv/b", "sftp://u:pa/ss@127.0.0.1:1/~/b.db"]
     for target in [*remote, "sftp://127.0.0.1:1/~/b.db", "ftp://127.0.0.1:1/~ada/b.db"]:
         result = admin(*command, kv_cluster.endpoint(1), target)
         assert (result.exit_code, "sftp://" in result.output, list(directory.iterdir())) == (2, True, []), target

@@ -244,6 +244,8 @@ def test_state_of_a_killed_node_is_not_taken_for_a_backup(sole_node: Path, tmp_p
     with closing(sqlite3.connect(state)) as connection:
         connection.execute("PRAGMA wal_checkpoint")
     assert is_refused(state)  # the last writes may be only in the acceptor log
+    (sole_node / "state-clean-shutdown").touch()  # as if the directory had been copied over an earlier copy
+    assert is_refused(state)
     assert os.listdir(tmp_path / "new") == [RESTORE_MARKER]
 
 

@@ -262,7 +262,7 @@ class Claim:
 
 
 class Addresses:
-    """The addresses of the archived cluster's members, which the file `MEMBERS` lists with one line for each member.
+    """The addresses of the archived cluster's members, which the file `MEMBERS` lists with one on each line.
 
     A clone of a cluster has the same id and the same history, so only its addresses tell it from the original.
     """
@@ -275,17 +275,18 @@ class Addresses:
         return (self._location.read(MEMBERS) or b"").decode(errors="replace").splitlines()
 
     def _find(self) -> list[str]:
-        """Return the lines of the running members. A member that was not cloned keeps its address in the clone."""
+        """Return the addresses of the running members. A member that was not cloned keeps its address in the clone."""
         lines = []
         for member in self._client.members():
             addresses = [re.sub(r"^https?://", "", url) for url in (*member.peer_urls, *member.client_urls)]
             if member.is_reachable is not False:
-                is_local = all(map(_THIS_MACHINE.match, addresses))  # such addresses are the same on every machine
-                lines.append(" ".join(addresses) + (f" on {socket.gethostname()}" if is_local else ""))
+                # Loopback addresses are the same on every machine, so they count only if the member has no other.
+                outside = [address for address in addresses if not _THIS_MACHINE.match(address)]
+                lines += outside or [f"{address} on {socket.gethostname()}" for address in addresses]
         return lines
 
     def check(self) -> None:
-        """Raise `AdminError` unless a member still has the addresses that are recorded, or none are recorded."""
+        """Raise `AdminError` unless a member still has one of the recorded addresses, or none is recorded."""
         recorded = self._read()
         if recorded and set(recorded).isdisjoint(found := self._find()):
             raise AdminError(

@@ -75,7 +75,7 @@ def check_destination(_ctx: click.Context, _parameter: click.Parameter, destinat
             "write a remote destination as a URL, such as sftp://user@host/srv/backups or s3://bucket/backups; "
             "for a local name with a colon, give the absolute path"
         )
-    if re.match(r"(s?ftp|ssh)://[^/]*/~", str(destination)):
+    if re.match(r"(s?ftp|ssh)://(.*@)?[^/]*/~", str(destination)):
         raise click.BadParameter("a server does not expand ~; give the whole path, as in sftp://host/home/ada/backups")
     if is_local(str(destination)) and (problem := describe_missing_volume(Path(destination))):
         raise AdminError(problem)
@@ -88,7 +88,7 @@ def _is_remote_without_url(destination: str) -> bool:
         return False
     start = destination.partition("/")[0]
     if "@" not in start:
-        start = re.sub(r"(?<=\d):\d\d(?!\d)", "", start)
+        start = re.sub(r"(?<![a-zA-SU-Z.\d])\d\d(:\d\d)+(?!\d)", "", start)
     return ":" in start or destination.startswith(("s3//", "gs//", "sftp//", "ftp//"))
 
 

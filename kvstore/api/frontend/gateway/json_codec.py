@@ -378,7 +378,8 @@ def _fill(message: Any, value: object, depth: int, pending: _PendingLists) -> No
                 else:
                     setattr(message, name, convert(item))
             except (TypeError, ValueError, ArithmeticError):  # protobuf raises some too, as for a number out of range
-                raise ValueError(f"{name} cannot be {reprlib.repr(item)}") from None
+                shown = reprlib.repr(str(item) if type(item) is Decimal else item)
+                raise ValueError(f"{name} cannot be {shown}") from None
 
 
 class _Field(NamedTuple):

@@ -198,7 +198,9 @@ def test_member_that_keeps_one_of_its_addresses_is_no_clone(rig, monkeypatch):
     members = Client.members
 
     def with_other_client_url(client, **options):
-        return tuple(replace(member, client_urls=("http://localhost:1",)) for member in members(client, **options))
+        (member,) = members(client, **options)
+        (url,) = member.client_urls
+        return (replace(member, client_urls=(url.replace("127.0.0.1", "localhost"), "http://localhost:1")),)
 
     monkeypatch.setattr(Client, "members", with_other_client_url)
     rig.start()

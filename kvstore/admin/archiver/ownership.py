@@ -262,9 +262,9 @@ class Claim:
 
 
 class Addresses:
-    """The addresses of the archived cluster's members, which the file `MEMBERS` lists with one on each line.
+    """The client addresses of the archived cluster's members, which the file `MEMBERS` lists, one on each line.
 
-    A clone of a cluster has the same id and the same history, so only its addresses tell it from the original.
+    A clone of a cluster has the same id, history and listed peer addresses, so only its client addresses differ.
     """
 
     def __init__(self, client: Client, location: Location) -> None:
@@ -278,11 +278,11 @@ class Addresses:
         """Return the addresses of the running members. A member that was not cloned keeps its address in the clone."""
         lines = []
         for member in self._client.members():
-            addresses = [re.sub(r"^https?://", "", url) for url in (*member.peer_urls, *member.client_urls)]
+            addresses = [re.sub(r"^https?://", "", url) for url in member.client_urls]
             if member.is_reachable is not False:
                 # Loopback addresses are the same on every machine, so they count only if the member has no other.
                 outside = [address for address in addresses if not _THIS_MACHINE.match(address)]
-                lines += outside or [f"{address} on {socket.gethostname()}" for address in addresses]
+                lines += outside or [f"port {each.rpartition(':')[2]} of {socket.gethostname()}" for each in addresses]
         return lines
 
     def check(self) -> None:

@@ -15,8 +15,9 @@ from grpc_tools import protoc
 
 ROOT = Path(__file__).resolve().parents[1]
 PROTOS = ROOT / "protos"
-# Each package with .proto files, after the directory that it is imported from.
-PACKAGES = ((PROTOS, "kvproto"), (ROOT, "examples/minimal_store"))
+# Each package with .proto files: the directory that it is imported from, its path, and the file whose service is called
+# through a grpcio stub. The other services need only their messages.
+PACKAGES = ((PROTOS, "kvproto", "paxos.proto"), (ROOT, "examples/minimal_store", "store.proto"))
 SUFFIXES = (".py", ".pyi")
 
 
@@ -28,10 +29,10 @@ def main() -> int:
     expected: dict[str, bytes] = {}
     actual: dict[str, bytes] = {}
     with tempfile.TemporaryDirectory() as scratch:
-        for base, package in PACKAGES:
+        for base, package, with_stub in PACKAGES:
             target = Path(scratch) / base.relative_to(ROOT)
             target.mkdir(exist_ok=True)
-            generate(base, package, target)
+            generate(base, package, with_stub, target)
             expected |= contents(target / package, root=Path(scratch))
             actual |= contents(base / package, root=ROOT)
     stale = sorted(name for name in expected.keys() | actual.keys() if expected.get(name) != actual.get(name))
@@ -49,17 +50,15 @@ def main() -> int:
     return 0
 
 
-def generate(base: Path, package: str, target: Path) -> None:
+def generate(base: Path, package: str, with_stub: str, target: Path) -> None:
     """Run protoc on the .proto files in `base / package`, writing to `target / package`."""
     names = [str(path.relative_to(base)) for path in sorted((base / package).rglob("*.proto"))]
     # protoc's own .proto files (google/protobuf/...) come with grpcio-tools.
     include = Path(protoc.__file__).parent / "_proto"
     command = ["protoc", f"-I{PROTOS}", f"-I{base}", f"-I{include}"]
-    # A stub for etcd's services would call them under our package's name, which no server knows.
-    with_services = [name for name in names if "\nservice " in (base / name).read_text() and "/etcd/" not in name]
     for arguments in (
         [f"--python_out={target}", f"--pyi_out={target}", *names],
-        [f"--grpc_python_out={target}", *with_services],
+        [f"--grpc_python_out={target}", f"{package}/{with_stub}"],
     ):
         if (status := protoc.main(command + arguments)) != 0:
             sys.exit(f"protoc exited with code {status}")

@@ -1,9 +1,10 @@
 """Recognizes misspelled names of settings, in places where an unknown name may also belong to another program."""
 
-import difflib
 import re
 from collections.abc import Collection, Iterable
 from typing import Final
+
+from kvcommon.spelling import edit_distance
 
 # At this value, DATA_DRI resembles DATA_DIR, but LOG_FILE does not resemble KEY_FILE, nor CONFIG_DIR resemble CONFIG.
 _SIMILARITY_MIN: Final = 0.8
@@ -54,7 +55,7 @@ def has_foreign_word(name: str, known: Collection[str]) -> bool:
     extra_word = words[0] if has_prefix else words[-1]
     # In PEEER_CRL_FILE or INITIAL_CLUSTER_STAET, the extra word is a misspelled part of a longer name.
     candidates = [word for word in vocabulary if word[:1] == extra_word[:1]]
-    return (has_prefix or has_suffix) and not difflib.get_close_matches(extra_word, candidates, cutoff=0.75)
+    return (has_prefix or has_suffix) and all(_share_in_common(extra_word, word) < 0.75 for word in candidates)
 
 
 def _letters(name: str) -> str:
@@ -70,7 +71,13 @@ def _similarity(one: str, other: str) -> float:
         return 0.99
     if len(other) <= _SHORT_NAME_LETTERS:
         return 0.0
-    return difflib.SequenceMatcher(None, one, other).ratio()
+    return _share_in_common(one, other)
+
+
+def _share_in_common(one: str, other: str) -> float:
+    """Return the fraction of the letters of both names that need no edit. A replacement affects a letter of each."""
+    total = len(one) + len(other)
+    return (total - edit_distance(one, other, change_cost=2)) / total
 
 
 def _without_file_suffix(letters: str) -> str:

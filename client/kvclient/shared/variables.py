@@ -10,6 +10,7 @@ from collections.abc import Collection
 from typing import Final
 
 from kvcommon.shell import quote
+from kvcommon.spelling import edit_distance
 
 # For each variable, a pattern for other usual names of the same setting, without `KV` and without underscores.
 # `KV_CERT_FILE`, `KV_KEY_FILE` and `KV_TRUSTED_CA_FILE` are not listed, because they are variables of `kv-server`.
@@ -55,22 +56,10 @@ def find_meant_variable(name: str) -> str:
         return ""
     for variable in _OTHER_NAMES:
         right = _letters(variable)
-        if _is_within_typos(letters, right, typos=2 if len(right) >= _LONG_NAME else 1):
+        if edit_distance(letters, right) <= (2 if len(right) >= _LONG_NAME else 1):
             return variable
     return ""
 
 
 def _letters(name: str) -> str:
     return re.sub(r"[^A-Z0-9]", "", name.upper()).removeprefix("KV")
-
-
-def _is_within_typos(typed: str, right: str, *, typos: int) -> bool:
-    """Return whether at most `typos` letters were added, left out, replaced, or swapped with their neighbor."""
-    if typed == right or not typos:
-        return typed == right
-    if typed[:1] == right[:1]:
-        return _is_within_typos(typed[1:], right[1:], typos=typos)
-    rests = [(typed[1:], right), (typed, right[1:]), (typed[1:], right[1:])]
-    if typed[:2] == right[:2][::-1]:
-        rests.append((typed[2:], right[2:]))
-    return any(_is_within_typos(*rest, typos=typos - 1) for rest in rests)

@@ -184,6 +184,7 @@ def test_transfers_outlast_a_broken_connection(sftp, root, monkeypatch, fault):
 
 
 def test_connection_that_breaks_before_a_request_causes_no_traceback(sftp, root, monkeypatch):
+    """This also fails if paramiko renames or stops using `_prefetch_thread`, which the product wraps."""
     (root / "name").write_bytes(b"content")
     send_requests = paramiko.SFTPFile._prefetch_thread
     threads = []

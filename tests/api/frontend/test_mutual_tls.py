@@ -97,7 +97,9 @@ async def test_revocation_ends_open_connections_and_refuses_new_ones(certs, enco
         async with connect(server, client_context(certs, root)) as (reader, _):
             assert b"has been revoked" in await reader.read()
 
-        write_crl(certs, certs.ca.cert)  # revoking the CA also revokes every certificate that it signed
+        # Revoking the CA also revokes every certificate that it signed. The server learns a certificate's issuers from
+        # a private part of `ssl`, so this also checks that part on each version of Python.
+        write_crl(certs, certs.ca.cert)
         await tls.reload()
         await until_closed(other[0])
 

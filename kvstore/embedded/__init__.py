@@ -11,6 +11,7 @@ Each runs a node for the directory in a child process, or shares a node that is 
 # ruff: noqa: A001  # `open` shadows the builtin on purpose, as it does in `shelve` and `dbm`
 
 import os
+import sys
 from collections.abc import Generator
 from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, cast, overload
@@ -61,6 +62,7 @@ def open(path: str | os.PathLike[str], *, values: object = None, **settings: Any
             be written. Also if `path` looks like a network address, if a setting is invalid or conflicts with the
             directory's data, or if the program is a frozen executable, for example one built with PyInstaller.
     """
+    _check_uwsgi_options()
     return cast("Client[Any]", _open(path, settings | {"values": values}, is_async=False))
 
 
@@ -96,6 +98,7 @@ class PendingClient(Generic[V]):
     async def __aenter__(self) -> "AsyncClient[V]":
         import asyncio  # noqa: PLC0415  # slow to import, and `open` should start its node first
 
+        _check_uwsgi_options()
         # If this task is cancelled, the thread still finishes opening the store. The node is not leaked: nothing refers
         # to the client that the thread returns, so the client is garbage-collected, which releases the node.
         client = await asyncio.to_thread(_open, self._path, self._settings, is_async=True)
@@ -106,17 +109,20 @@ class PendingClient(Generic[V]):
         await self._client.close()
 
 
+def _check_uwsgi_options() -> None:
+    if "uwsgi" in sys.modules:  # elsewhere, the node should start before the slow import of the client
+        from kvclient.shared.process import check_uwsgi_options  # noqa: PLC0415
+
+        check_uwsgi_options()
+
+
 def _open(path: str | os.PathLike[str], settings: dict[str, Any], *, is_async: bool) -> "Client | AsyncClient":
     """Start or attach to the directory's node, and return a client of it. On failure, release the node again."""
     options: dict[str, Any] = {name: settings.pop(name) for name in _CLIENT_OPTIONS if name in settings}
     with ExitStack() as on_failure:
         node = on_failure.enter_context(EmbeddedNode(path, settings))
-        # These modules are imported late, to overlap with the node's start.
-        from kvclient.shared.process import check_uwsgi_options  # noqa: PLC0415
+        from kvstore.embedded import clients  # noqa: PLC0415  # imported late, to overlap with the node's start
 
-        from kvstore.embedded import clients  # noqa: PLC0415
-
-        check_uwsgi_options(node.stop_before_fork)
         client_class = clients.EmbeddedAsyncClient if is_async else clients.EmbeddedClient
         client = client_class(node, options)
         node.wait_started()

@@ -129,7 +129,6 @@ class EmbeddedNode:
         # do, because a finalizer may close the descriptor, and a finalizer cannot safely take a thread lock.
         self._owner_fds: list[int] = []
         self.is_released = False
-        self._is_supervising = False  # whether the thread that `_start_supervising` starts is running
 
         # Holds `node.lock`, the lock that gives the right to start or replace the node. If `open` starts a node, the
         # lock is kept until the node has started.
@@ -287,14 +286,6 @@ class EmbeddedNode:
                 wait_until(is_stopped_or_in_use, timeout_s=_TIMEOUT_S)
         if self._child is not None:
             processes.reap(self._child)
-
-    def stop_before_fork(self) -> bool:
-        """Close the store and end the supervising thread. Return whether the store was still open."""
-        was_open = not self.is_released
-        self.close()
-        self._child = None  # if other processes keep the node running, the thread would wait to reap it
-        wait_until(lambda: not self._is_supervising, timeout_s=_TIMEOUT_S)
-        return was_open
 
     # The directory
 
@@ -579,7 +570,6 @@ class EmbeddedNode:
 
         # Use `_thread` directly. `Thread.start` would wait until the new thread is running, and it is safer not to wait
         # in a process that has just been forked.
-        self._is_supervising = True
         with signals_blocked():
             _thread.start_new_thread(self._supervise, (os.getpid(),))
 
@@ -602,7 +592,6 @@ class EmbeddedNode:
                 # This object no longer uses the node, but other clients may keep the node running. If this object
                 # started the node, keep polling, so that the node's process is reaped when it exits.
                 if child is None or child == reaped_child:
-                    self._is_supervising = False
                     return
                 continue
             if os.geteuid() != self._account:  # this account cannot restart the node; `check_user` tells the caller

@@ -83,14 +83,16 @@ def serving(directory, source, arguments):
         OPEN,
         CONNECT + "; settings = kv.mirror('app/'); len(settings)",
         CONNECT + "; lock = kv.lock('a'); lock.acquire()",
+        CONNECT + "; kv.get('a'); kv.close()",
     ],
-    ids=["store", "mirror", "lock"],
+    ids=["store", "mirror", "lock", "get"],
 )
 def test_uwsgi_without_fork_hooks_is_refused(kv_client, tmp_path, options, start):
     start = start.format(endpoint=kv_client.endpoints[0])
     with serving(tmp_path, WEB.format(start=start), [*UWSGI, *options.split()]):
         block_until(lambda: "GAME OVER" in (tmp_path / "output").read_text())  # how uWSGI reports a failed import
     assert "--py-call-uwsgi-fork-hooks" in (tmp_path / "output").read_text()
+    assert not (tmp_path / "data").exists()
 
 
 @pytest.mark.needs(module="pyuwsgi")
@@ -99,20 +101,16 @@ def test_uwsgi_without_fork_hooks_is_refused(kv_client, tmp_path, options, start
     [
         CONNECT + "; settings = kv.mirror('app/'); len(settings)",
         CONNECT + "; lock = kv.lock('a'); lock.acquire()",
-        CONNECT + "; lease = kv.lease(); lease.acquire(); idle = kvclient.Client(kv.endpoints); idle.get('a')",
-        CONNECT + "; member = kv.group('a').join(); 1 / 0",
-        CONNECT + "; lease = kv.lease(1); lease.acquire(); kv.revoke_lease(lease.lease_id); lease.wait_until_lost()"
-        "; settings = kv.mirror('app/'); len(settings)",
-        OPEN + "; settings = kv.mirror('app/'); len(settings)",
-        OPEN + "; import subprocess; other = subprocess.Popen([{python!r}, '-c', {other!r}], stdout=-1)"
-        "; other.stdout.readline()",
+        CONNECT + "; lease = kv.lease(); lease.acquire()",
+        CONNECT + "; member = kv.group('a').join()",
+        OPEN,
+        "import asyncio; loop = asyncio.new_event_loop(); loop.run_until_complete(kvstore.open_async('data'))",
     ],
-    ids=["mirror", "lock", "two clients", "failed import", "after a warning", "store", "shared store"],
+    ids=["mirror", "lock", "lease", "group", "store", "asyncio store"],
 )
 def test_no_thread_survives_the_refusal_of_uwsgi(kv_client, tmp_path, start):
     """Without `--need-app`, uWSGI forks its workers although the import has failed."""
-    other = "import kvstore, signal; kv = kvstore.open('data'); print(flush=True); signal.pause()"
-    start = start.format(endpoint=kv_client.endpoints[0], python=sys.executable, other=other)
+    start = start.format(endpoint=kv_client.endpoints[0])
     # The application's module is discarded, so keep its objects alive, as a module that it had imported would.
     source = WEB.format(start=f"kvclient.kept = globals()\n{start}")
     with serving(tmp_path, source, [*UWSGI[:-1], "--master", "-p", "4", "--pidfile", "pid"]) as get:
@@ -123,52 +121,39 @@ def test_no_thread_survives_the_refusal_of_uwsgi(kv_client, tmp_path, start):
 
 
 @pytest.mark.needs(module="pyuwsgi")
-@pytest.mark.parametrize("calls", ["kv.get('a')", "with kv.lock('a'): kv.put('a', 'b')"])
-def test_uwsgi_needs_no_options_if_the_import_leaves_its_client_idle(kv_client, tmp_path, calls):
-    source = WEB.format(start=f"{CONNECT.format(endpoint=kv_client.endpoints[0])}\n{calls}")
+@pytest.mark.parametrize("calls", ["", "with contextlib.suppress(RuntimeError): kv.get('a')"])
+def test_uwsgi_needs_no_options_if_only_the_workers_make_calls(kv_client, tmp_path, calls):
+    source = WEB.format(start=f"import contextlib; {CONNECT.format(endpoint=kv_client.endpoints[0])}\n{calls}")
     with serving(tmp_path, source, [*UWSGI, "--master", "-p", "2", "--pidfile", "pid"]) as get:
-        block_until(lambda: re.search("GAME OVER|spawned uWSGI worker", (tmp_path / "output").read_text()))
-        assert "GAME OVER" not in (tmp_path / "output").read_text()
         assert get() == "1"
-        # The master forks again whenever it replaces a worker, so even an idle thread must not stay there.
-        master = psutil.Process(int((tmp_path / "pid").read_text()))
-        block_until(lambda: master.num_threads() == 1)
-
-
-@pytest.mark.needs(module="pyuwsgi")
-@pytest.mark.parametrize("start", [OPEN, CONNECT], ids=["store", "client"])
-def test_uwsgi_needs_no_options_if_the_import_closes_its_client(kv_client, tmp_path, start):
-    start = start.format(endpoint=kv_client.endpoints[0]) + "; len(kv.mirror('app/'))"
-    source = WEB.format(start=f"{start}; import this; kv.close()")  # a nested import must not count as the end
-    with serving(tmp_path, source, [*UWSGI, "--master", "-p", "2"]) as get:
-        assert get().startswith("ClientClosed")
+        assert psutil.Process(int((tmp_path / "pid").read_text())).num_threads() == 1
 
 
 @pytest.mark.needs(module="pyuwsgi")
 @pytest.mark.parametrize("module", ["app", "app:create_app()"])
-@pytest.mark.parametrize("meanwhile", ["import this", "exec('1')", "greenlet.greenlet(lambda: 1).switch()"])
-@pytest.mark.parametrize("is_safe", [True, False])
-def test_uwsgi_setup_is_judged_when_the_import_or_factory_ends(kv_client, tmp_path, module, meanwhile, is_safe):
-    """The end of a nested import or of a greenlet must not count as the end of the loading."""
+@pytest.mark.parametrize(
+    ("options", "is_safe"),
+    [
+        ("", False),
+        ("--set py-call-uwsgi-fork-hooks=false", False),
+        ("--enable-threads --py-call-uwsgi-fork-hooks", True),
+        ("--enable-threads --lazy-apps", True),
+    ],
+)
+def test_uwsgi_options_decide_whether_an_import_or_factory_may_call(kv_client, tmp_path, module, options, is_safe):
     start = f"""
-import contextlib, greenlet
 {CONNECT.format(endpoint=kv_client.endpoints[0])}
-lock = kv.lock("a")
 
 def create_app():
-    lock.acquire()
-    with contextlib.suppress(Exception):
-        {meanwhile}
-    if {is_safe}:
-        lock.release()
+    with kv.lock("a"):
+        kv.put("a", "b")
     return lambda *request: application(*request)
 
 if {module == "app"}:
     create_app()
 """
-    source = WEB.format(start=start)
-    arguments = [*UWSGI[:4], "--module", module, "--need-app", "--master", "-p", "2"]
-    with serving(tmp_path, source, arguments) as get:
+    arguments = [*UWSGI[:4], "--module", module, "--need-app", "--master", "-p", "2", *options.split()]
+    with serving(tmp_path, WEB.format(start=start), arguments) as get:
         block_until(lambda: re.search("GAME OVER|spawned uWSGI worker", (tmp_path / "output").read_text()))
         output = (tmp_path / "output").read_text()
         assert ("GAME OVER" in output) == ("--py-call-uwsgi-fork-hooks" in output) == (not is_safe)

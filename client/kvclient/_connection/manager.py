@@ -410,12 +410,6 @@ class ConnectionManager:
         finally:
             await self._disconnect()
 
-    def reopen(self) -> None:
-        """Accept calls again after `close` has finished, and after its event loop has been closed."""
-        self._unbind()
-        self._is_closing = False
-        self._closed = False
-
     async def _disconnect(self) -> None:
         self._closed = True
         for task in self._tasks:

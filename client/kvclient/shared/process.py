@@ -14,25 +14,14 @@ import os
 import signal
 import socket
 import sys
-import threading
-import time
 import weakref
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
-from types import FrameType
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 T = TypeVar("T")
 
 _PAUSE_TIMEOUT_S: Final = 1.0  # after this time, a fork goes ahead even if a background thread is stuck
-_THREAD_EXIT_TIMEOUT_S: Final = 5.0  # a thread that looks up a name cannot be stopped
-_POLL_S: Final = 0.005
-_UWSGI_ADVICE: Final = (
-    "an open kvstore client or store has a background thread, which can make the workers hang when uWSGI forks them. "
-    "Start uWSGI with '--enable-threads --py-call-uwsgi-fork-hooks' or with '--enable-threads --lazy-apps'"
-)
-_loading: list[FrameType] = []  # while uWSGI loads the application, the frame whose return ends the loading
-_thread_stoppers: list[Callable[[], bool]] = []  # the arguments of `check_uwsgi_options`
 
 
 def unpatched_by_gevent(module: str, name: str) -> Any:
@@ -106,30 +95,18 @@ def signals_blocked() -> Iterator[None]:
         signal.pthread_sigmask(signal.SIG_SETMASK, previous)
 
 
-def check_uwsgi_options(stop_thread: Callable[[], bool]) -> None:
-    """Make the loading of the application fail if uWSGI would fork a background thread without Python's fork hooks.
+def check_uwsgi_options() -> None:
+    """Raise `RuntimeError` if uWSGI would fork a background thread of this process without Python's fork hooks.
 
-    If a background thread holds the GIL or waits for it during such a fork, the new worker hangs forever. A thread
-    that has exited by then is harmless, so the decision waits until the application's import or factory function ends.
-
-    At that time, all threads are stopped, even if the loading fails, because uWSGI may fork its workers regardless.
-
-    Args:
-        stop_thread: Stops the caller's background thread, and returns whether the thread still had work to do.
-
-    Raises:
-        RuntimeError: Normally from the import or the factory function, and not from this call. It is raised here if
-            this is not the main thread, or if a profiler is running.
+    If a thread holds the GIL or waits for it during such a fork, the new worker hangs forever. The master forks again
+    whenever it replaces a worker, so no time is safe for a thread.
     """
-    if not is_before_unsafe_fork():
-        return
-    _thread_stoppers.append(stop_thread)
-    if sys.getprofile() not in (None, _check_when_loaded) or threading.current_thread() is not threading.main_thread():
-        raise RuntimeError(_UWSGI_ADVICE)
-    # uWSGI calls no Python code between the loading and the fork, so only a profile function can see the loading end.
-    if sys.getprofile() is None:
-        _loading[:] = [_loading_frame(sys._getframe(1))]  # noqa: SLF001
-        sys.setprofile(_check_when_loaded)
+    if is_before_unsafe_fork():
+        raise RuntimeError(
+            "a kvstore client or store needs a background thread, which can make the workers hang when uWSGI forks "
+            "them from this process. Start uWSGI with '--enable-threads --py-call-uwsgi-fork-hooks', or use kvstore "
+            "only in the workers, as an application does with '--enable-threads --lazy-apps'"
+        )
 
 
 def is_before_unsafe_fork() -> bool:
@@ -142,40 +119,6 @@ def is_before_unsafe_fork() -> bool:
     if isinstance(hooks, bytes):  # the value comes from a file or the environment
         hooks = hooks.lower() not in (b"false", b"off", b"no", b"0")
     return bool(will_fork and not (hooks and uwsgi.has_threads))
-
-
-def _loading_frame(frame: FrameType) -> FrameType:
-    """Return the outermost import among `frame` and its callers, or else the function that uWSGI has called."""
-    frames = [frame]
-    while (caller := frames[-1].f_back) is not None:
-        if caller.f_globals.get("__name__") == "__main__" or "pyuwsgi" in caller.f_code.co_names:
-            break  # uWSGI can run as the module pyuwsgi, and this is the Python code that has started it
-        frames.append(caller)
-    return next((outer for outer in reversed(frames) if outer.f_code.co_name == "<module>"), frames[-1])
-
-
-def _check_when_loaded(frame: FrameType, event: str, _argument: object) -> None:
-    """Stop the background threads when the loading of the application ends. Raise `RuntimeError` if any had work."""
-    if event == "return" and frame is _loading[0]:
-        _loading.clear()
-        sys.setprofile(None)
-        threads = _background_threads.copy()
-        had_work = False
-        while _thread_stoppers:  # newest first, so that a client is closed before its embedded store
-            had_work |= _thread_stoppers.pop()()
-        _wait_for_exit(threads)
-        if had_work:
-            raise RuntimeError(_UWSGI_ADVICE)
-
-
-def _wait_for_exit(threads: set[int]) -> None:
-    """Wait until these threads have left the interpreter. A thread still needs the GIL after its last piece of work."""
-    sleep = unpatched_by_gevent("time", "sleep")
-    deadline = time.monotonic() + _THREAD_EXIT_TIMEOUT_S
-    is_running = True
-    while is_running and time.monotonic() < deadline:
-        is_running = bool((threads | _background_threads) & sys._current_frames().keys())  # noqa: SLF001
-        sleep(_POLL_S)  # also after the last check, since a thread frees its objects after its last frame has ended
 
 
 async def run_in_thread(function: Callable[..., T], *arguments: Any) -> T:

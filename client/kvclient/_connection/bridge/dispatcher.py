@@ -233,28 +233,12 @@ class Bridge:
             raise ClientClosed
         if self._loop is None:
             self._connections.context.check_process()
-            process.check_uwsgi_options(self._stop_before_fork)
+            process.check_uwsgi_options()
             selector = _ForkSafeSelector(self._fork_lock, before_wait=self._chain.start)
             loop = NotifiableLoop(selector, on_notified=self._inbox.drain)
             process.start_thread(lambda: self._run_loop(loop, selector.fork_lock))
             self._loop = loop
         return self._loop
-
-    def _stop_before_fork(self) -> bool:
-        """Stop the loop's thread, and return whether it had background work, such as a watch.
-
-        If it had, the client stays closed. Otherwise the client's next call starts a new thread, and connects again.
-        """
-        if self._is_closed:
-            return False
-        with self._fork_lock:  # keeps the thread from changing its tasks meanwhile
-            had_work = self._connections.has_background_tasks
-        self.close(wait=True)
-        if not had_work:
-            self._connections.reopen()
-            self.reset_after_fork()
-            self._is_closed = False
-        return had_work
 
     def _call_on_loop(self, callback: Callable[..., None], *arguments: object) -> None:
         """Have the background thread run `callback`. Do nothing if the loop has not started or is closed."""

@@ -683,6 +683,7 @@ class AsyncClient(Generic[V]):
         *,
         prefix: bool = False,
         exclude: Iterable[Text] = (),
+        literal: bool = False,
         dry_run: bool = False,
         unchanged_since: Moment | None = None,
         atomic: bool = True,
@@ -697,14 +698,22 @@ class AsyncClient(Generic[V]):
             prefix: Copy all keys that start with `source`, and replace that beginning with `destination`. No `/` is
                 added to either name, so write `copy("staging/", "prod/", prefix=True)`.
             exclude: Keys and subfolders to leave out, by their names within `source`. A final `*` matches any ending.
+            literal: Allow one name to end in `/` although the other does not. With `prefix=True`, a copy from `a/` to
+                `b` then turns `a/key` into `bkey`.
 
         Raises:
             NothingToCopy: If there is no permanent key to copy, or an excluded name matches no key under either prefix.
             KeyHasLease: If a key that would be overwritten has a TTL or a lease.
-            ValueError: If a name is empty or both are equal, or if `atomic` is False and one prefix contains the other.
+            ValueError: If a name is empty, both are equal, or only one ends in `/`. Also if `atomic` is False and one
+                prefix contains the other.
         """
         change = api.copy.Copy(
-            to_bytes(source), to_bytes(destination), is_folder=prefix, deletes_source=False, excluded=_to_keys(exclude)
+            to_bytes(source),
+            to_bytes(destination),
+            is_folder=prefix,
+            deletes_source=False,
+            excluded=_to_keys(exclude),
+            is_literal=literal,
         )
         return await self._change_many(change.run, unchanged_since, timeout, dry_run=dry_run, atomic=atomic)
 
@@ -715,6 +724,7 @@ class AsyncClient(Generic[V]):
         *,
         prefix: bool = False,
         exclude: Iterable[Text] = (),
+        literal: bool = False,
         dry_run: bool = False,
         unchanged_since: Moment | None = None,
         atomic: bool = True,
@@ -722,7 +732,12 @@ class AsyncClient(Generic[V]):
     ) -> "model.changes.Plan[V]":
         """Atomically copy keys and delete the originals, as `kv-client mv` does. See `copy`."""
         change = api.copy.Copy(
-            to_bytes(source), to_bytes(destination), is_folder=prefix, deletes_source=True, excluded=_to_keys(exclude)
+            to_bytes(source),
+            to_bytes(destination),
+            is_folder=prefix,
+            deletes_source=True,
+            excluded=_to_keys(exclude),
+            is_literal=literal,
         )
         return await self._change_many(change.run, unchanged_since, timeout, dry_run=dry_run, atomic=atomic)
 

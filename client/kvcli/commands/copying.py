@@ -129,7 +129,12 @@ def _copy(
     denials.note_keys([(source, is_folder), (destination, is_folder)])
     names = [name.removeprefix(source) or b"*" for name in excluded]
     change = partial(
-        client.move if deletes_source else client.copy, source, destination, prefix=is_folder, exclude=names
+        client.move if deletes_source else client.copy,
+        source,
+        destination,
+        prefix=is_folder,
+        exclude=names,
+        literal=True,
     )
 
     def run(*, dry_run: bool = False, unchanged_since: int | None = None) -> Plan:

@@ -27,7 +27,7 @@ _AnyClient = TypeVar("_AnyClient")
 # The help text of each option, by the name of its field in `CredentialOptions`.
 _OPTIONS: Final = {
     "cacert": "CA certificates that verify the servers. Enables TLS.",
-    "cert": "CommandClient certificate. Enables TLS.",
+    "cert": "Client certificate. Enables TLS.",
     "key": "Private key of the client certificate.",
     "user": "User to log in as. The password comes from --password-file, KV_PASSWORD or a prompt.",
     "password_file": "File whose first line is the password.",

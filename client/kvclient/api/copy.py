@@ -19,13 +19,15 @@ class Copy:
         source: A key or, with `is_folder`, a prefix, without the reader's namespace. The same goes for `destination`.
         deletes_source: Whether this is a move.
         excluded: Keys and subfolders to leave out, by their names within `source`.
+        is_literal: Whether one name may end in a slash although the other does not.
     """
 
     source: bytes
     destination: bytes
     is_folder: bool
     deletes_source: bool
-    excluded: Collection[bytes] = ()
+    excluded: Collection[bytes]
+    is_literal: bool
 
     async def run(self, reader: KeyReader, *, unchanged_since: int | None, dry_run: bool, atomic: bool) -> Plan:
         """Make the change, with the options and the errors of `Client.copy`."""
@@ -44,6 +46,11 @@ class Copy:
             raise ValueError("the source, the destination and the excluded names cannot be empty")
         if self.source == self.destination:
             raise ValueError(f"the source and the destination are both '{to_printable(self.source)}'")
+        if self.source.endswith(b"/") != self.destination.endswith(b"/") and not self.is_literal:
+            raise ValueError(
+                f"only one of '{to_printable(self.source)}' and '{to_printable(self.destination)}' ends in a slash; "
+                "name two folders or two keys, or pass literal=True to take the names as they are"
+            )
         if self.excluded and not self.is_folder:
             raise ValueError("names can be excluded only from a prefix; pass prefix=True")
         # After a failure midway, nobody could tell the keys that were already copied from the keys that are left.
@@ -63,7 +70,10 @@ class Copy:
         sources = [kv async for kv in reader.scan(keys, revision)]
         shown = to_printable(self.source)
         if not sources:
-            raise _nothing(reader, f"no key begins with '{shown}'" if self.is_folder else f"key not found: {shown}")
+            error = _nothing(reader, f"no key begins with '{shown}'" if self.is_folder else f"key not found: {shown}")
+            if not self.is_folder:
+                error.add_note("For a folder, pass prefix=True.")
+            raise error
         await self._check_excluded(reader, sources, revision)
 
         stored = {kv.key: kv for kv in sources}

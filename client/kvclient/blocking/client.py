@@ -598,6 +598,7 @@ class Client(Blocking[AsyncClient[V]]):
         *,
         prefix: bool = False,
         exclude: Iterable[Text] = (),
+        literal: bool = False,
         dry_run: bool = False,
         unchanged_since: Moment | None = None,
         atomic: bool = True,
@@ -612,11 +613,14 @@ class Client(Blocking[AsyncClient[V]]):
             prefix: Copy all keys that start with `source`, and replace that beginning with `destination`. No `/` is
                 added to either name, so write `copy("staging/", "prod/", prefix=True)`.
             exclude: Keys and subfolders to leave out, by their names within `source`. A final `*` matches any ending.
+            literal: Allow one name to end in `/` although the other does not. With `prefix=True`, a copy from `a/` to
+                `b` then turns `a/key` into `bkey`.
 
         Raises:
             NothingToCopy: If there is no permanent key to copy, or an excluded name matches no key under either prefix.
             KeyHasLease: If a key that would be overwritten has a TTL or a lease.
-            ValueError: If a name is empty or both are equal, or if `atomic` is False and one prefix contains the other.
+            ValueError: If a name is empty, both are equal, or only one ends in `/`. Also if `atomic` is False and one
+                prefix contains the other.
         """
         return run_inline(
             partial(
@@ -625,6 +629,7 @@ class Client(Blocking[AsyncClient[V]]):
                 destination,
                 prefix=prefix,
                 exclude=exclude,
+                literal=literal,
                 dry_run=dry_run,
                 unchanged_since=unchanged_since,
                 atomic=atomic,
@@ -639,6 +644,7 @@ class Client(Blocking[AsyncClient[V]]):
         *,
         prefix: bool = False,
         exclude: Iterable[Text] = (),
+        literal: bool = False,
         dry_run: bool = False,
         unchanged_since: Moment | None = None,
         atomic: bool = True,
@@ -652,6 +658,7 @@ class Client(Blocking[AsyncClient[V]]):
                 destination,
                 prefix=prefix,
                 exclude=exclude,
+                literal=literal,
                 dry_run=dry_run,
                 unchanged_since=unchanged_since,
                 atomic=atomic,

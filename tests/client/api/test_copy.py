@@ -34,6 +34,8 @@ async def test_folder_is_copied_and_moved_within_a_namespace(virtual_cluster):
         ("a/", "b/", {"prefix": True, "exclude": ["typo"]}, NothingToCopy),
         ("a/k", "held", {}, KeyHasLease),
         ("", "b/", {"prefix": True}, ValueError),
+        ("a/", "b", {"prefix": True}, ValueError),
+        ("a/k", "b/", {}, ValueError),
         ("a/", "a/", {"prefix": True}, ValueError),
         ("a/k", "b", {"exclude": ["k"]}, ValueError),
         ("a/", "a/b/", {"prefix": True, "atomic": False}, ValueError),

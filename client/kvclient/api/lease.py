@@ -11,7 +11,7 @@ import os
 from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
-from typing import Literal, NoReturn, Self
+from typing import NoReturn, Self
 
 from kvproto.etcd import rpc_pb2 as rpc
 from kvproto.methods import PATHS
@@ -43,18 +43,35 @@ def list_call() -> Call[tuple[int, ...]]:
     return Call(PATHS["Lease/LeaseLeases"], rpc.LeaseLeasesRequest(), rpc.LeaseLeasesResponse, parse, is_read=True)
 
 
-class Mutex(asyncio.Lock):
+class Mutex:
     """An `asyncio.Lock` that keeps working when its client moves to another event loop.
 
     This lock does not notice if two loops use it at once. So before acquiring it, call `ConnectionManager.check_loop`,
     which raises an error in that case.
     """
 
-    async def acquire(self) -> Literal[True]:
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    async def acquire(self) -> None:
         """Wait for the lock on the running loop."""
-        # Undo asyncio's binding, which ties a lock permanently to the first loop on which a task has waited for it.
-        self._loop = None
-        return await super().acquire()
+        # asyncio ties a lock permanently to the first loop on which a task has waited for it, so each loop gets a copy.
+        if self._loop is not asyncio.get_running_loop():
+            self._loop = asyncio.get_running_loop()
+            previous, self._lock = self._lock, asyncio.Lock()
+            if previous.locked():
+                await self._lock.acquire()
+        await self._lock.acquire()
+
+    def release(self) -> None:
+        """Free the lock, even if it was acquired on an earlier loop."""
+        self._lock.release()
+
+    __aenter__ = acquire
+
+    async def __aexit__(self, *exc_info: object) -> None:
+        self.release()
 
 
 @dataclass(eq=False, slots=True)

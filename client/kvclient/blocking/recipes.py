@@ -4,7 +4,6 @@ Most wrappers hold the asyncio object as `_inner`, and run its coroutines on the
 `_run`.
 """
 
-import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
@@ -22,7 +21,7 @@ from kvclient.recipes.group import AsyncGroup, AsyncGroupMember
 from kvclient.recipes.live import AsyncLive, LiveBase, LiveSnapshot
 from kvclient.recipes.locks import AsyncElection, AsyncLeadership, AsyncLock
 from kvclient.recipes.mirror import AsyncLocalCopy, LocalCopyBase, MirrorBase, MirrorSnapshot, S
-from kvclient.recipes.semaphore import AsyncReadWriteLock, AsyncSemaphore, HeldPermits
+from kvclient.recipes.semaphore import AsyncReadWriteLock, AsyncSemaphore, HeldPermits, caller_frame
 
 T = TypeVar("T")
 
@@ -195,11 +194,11 @@ class Semaphore:
 
     def __enter__(self) -> Lock:
         permit = self._new_permit().__enter__()
-        self._held.add(permit, is_block=True, frame=sys._getframe(1))
+        self._held.add(permit, is_block=True, frame=caller_frame())
         return permit
 
     def __exit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
-        self._held.take(is_block=True, frame=sys._getframe(1)).__exit__(exc_type)
+        self._held.take(is_block=True, frame=caller_frame()).__exit__(exc_type)
 
     def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
         """Take a permit and return whether that succeeded. The arguments and errors are as for `Lock.acquire`."""

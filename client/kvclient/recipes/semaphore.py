@@ -8,7 +8,6 @@ rules to a client's copy of the queue.
 
 import asyncio
 import inspect
-import sys
 from collections.abc import Callable, Sequence
 from types import EllipsisType, FrameType
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -61,6 +60,14 @@ class _Holding(NamedTuple):
     owner: object  # the thread or task that took the permit
     is_block: bool  # whether the permit was taken by a `with` block, and not by `acquire`
     generator: FrameType | None  # the frame of the generator that contains the `with` block, if there is one
+
+
+def caller_frame() -> FrameType | None:
+    """Return the frame that called the calling function. For `__enter__`, that frame has the `with` statement."""
+    frame = inspect.currentframe()
+    for _ in range(2):
+        frame = frame and frame.f_back
+    return frame
 
 
 def _generator_or_none(frame: FrameType | None) -> FrameType | None:
@@ -140,11 +147,11 @@ class AsyncSemaphore:
 
     async def __aenter__(self) -> AsyncLock:
         permit = await self._new_permit().__aenter__()
-        self._held.add(permit, is_block=True, frame=sys._getframe(1))  # noqa: SLF001
+        self._held.add(permit, is_block=True, frame=caller_frame())
         return permit
 
     async def __aexit__(self, exc_type: type[BaseException] | None, *exc_info: object) -> None:
-        await self._held.take(is_block=True, frame=sys._getframe(1)).__aexit__(exc_type)  # noqa: SLF001
+        await self._held.take(is_block=True, frame=caller_frame()).__aexit__(exc_type)
 
     async def acquire(self, blocking: bool = True, timeout: Duration | EllipsisType | None = ...) -> bool:
         """Take a permit and return whether that succeeded. The arguments and errors are as for `Lock.acquire`."""

@@ -120,7 +120,10 @@ class Bridge:
         # because it would wait for itself. A helper thread, such as a name lookup, must not wait, because this client's
         # loop may be waiting for that helper. Only the thread of another client's loop may wait.
         if process.is_background_thread():
-            return asyncio._get_running_loop() not in (None, self._loop)  # noqa: SLF001
+            try:
+                return asyncio.get_running_loop() is not self._loop
+            except RuntimeError:  # a helper thread has no loop
+                return False
         if self._loop is None:
             # If this thread holds `_lock`, it was in the middle of starting the loop. The present call then comes from
             # a finalizer or signal handler that has interrupted the start.
@@ -316,7 +319,9 @@ class Bridge:
 
 
 def _is_held_by_this_thread(reentrant_lock: Any) -> bool:
-    return bool(reentrant_lock._is_owned())  # noqa: SLF001  # what `threading.Condition` uses
+    # The public way to ask is `threading.Condition.notify`, which answers "no" with an exception. That is too slow for
+    # a check on every call. tests/client/connection/test_private_parts.py fails if Python changes this method.
+    return bool(reentrant_lock._is_owned())  # noqa: SLF001
 
 
 class _ForkSafeSelector(getattr(selectors, "PollSelector", selectors.SelectSelector)):  # type: ignore[misc]

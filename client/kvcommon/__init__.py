@@ -1,4 +1,4 @@
-"""What the server and the client both need to read and write users' files and to word messages.
+"""What the server and the client both need to handle users' files, to name the keys of locks and to word messages.
 
 This is a package of its own because a node does not import `kvclient`. It imports neither side, and is not a public
 interface.

@@ -28,6 +28,7 @@ from contextlib import aclosing, closing, suppress
 from itertools import groupby
 from typing import Final, NamedTuple
 
+from kvcommon.lock_keys import contender_key, queue_prefix
 from kvproto.command_pb2 import Entry
 from kvproto.etcd.election_pb2 import (
     CampaignRequest,
@@ -134,11 +135,11 @@ class _QueueEntry(NamedTuple):
 
 
 def _queue_range(name: bytes) -> RangeRequest:
-    return RangeRequest(key=name + b"/", range_end=name + b"0")  # "0" is the byte after "/"
+    return RangeRequest(key=queue_prefix(name), range_end=name + b"0")  # "0" is the byte after "/"
 
 
 def _queue_put(name: bytes, lease: int, value: bytes = b"") -> PutRequest:
-    return PutRequest(key=name + f"/{lease:x}".encode(), value=value, lease=lease)
+    return PutRequest(key=contender_key(queue_prefix(name), lease), value=value, lease=lease)
 
 
 class WaitQueues(Service):

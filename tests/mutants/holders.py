@@ -9,11 +9,11 @@ from kvclient.api.cancel_scope import CancelScope
 from kvclient.api.keep_alive import KeepAlive
 from kvclient.api.lease import AsyncLeaseHolder
 from kvclient.api.renewal import _Renewal
-from kvclient.recipes._contenders import may_be_contender
 from kvclient.recipes._queue_cache import Contenders
 from kvclient.recipes.group import AsyncGroupMember
 from kvclient.recipes.locks import AsyncLeadership, AsyncLock
 from kvclient.recipes.semaphore import _Permit
+from kvcommon.lock_keys import may_be_contender
 
 from tests.mutants.mutant import Edit, Mutant
 
@@ -38,7 +38,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "lets a holder be passed as soon as its key is overwritten",
-        Edit(may_be_contender, "kv.version > 1", "False"),
+        Edit(may_be_contender, "version > 1", "False"),
         test="tests/client/recipes/test_locks.py::test_overwritten_key_blocks_others_until_its_lease_ends",
     ),
     Mutant(

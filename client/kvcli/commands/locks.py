@@ -5,7 +5,7 @@ from typing import Any
 import click
 from kvclient.model.keys import to_printable
 from kvclient.model.reports import Contender
-from kvclient.model.results import KeyValue
+from kvcommon.lock_keys import named_lease
 
 from kvcli import denials
 from kvcli.common import BYTES, FOLDER_AS_OPTION, Settings, choose_folder, preview, print_error
@@ -48,24 +48,16 @@ def locks(settings: Settings, folder: bytes, *, prefix: bytes | None) -> None:
         document.append({**render.text_field("name", name), "holders": holders, "waiters": waiters})
         for kv, description, holds in contenders:
             state = "holds" if holds else "waits"
-            lease = format_lease_id(int(_lease(kv), 16))
+            lease = format_lease_id(named_lease(kv.key))
             rows.append([to_printable(name), state, lease, str(kv.create_revision), to_printable(description)])
     render.print_locks(document, rows, settings.output)
-
-
-def _lease(kv: KeyValue) -> str:
-    """Return the lease id of a lock's holder or waiter. The id is the last part of the key's name, in hex.
-
-    `kv.lease` is not used, because a key that someone has overwritten may no longer be attached to the lease.
-    """
-    return kv.key.rpartition(b"/")[2].decode()
 
 
 def _to_json(contender: Contender) -> dict[str, Any]:
     kv = contender.kv
     return {
         **render.text_field("key", kv.key),
-        "lease": int(_lease(kv), 16),
+        "lease": named_lease(kv.key),
         "fencing_token": kv.create_revision,
         **render.text_field("description", contender.description),
     }

@@ -18,12 +18,14 @@ from itertools import islice
 from operator import attrgetter, itemgetter
 from typing import Final, Self
 
+from kvcommon.lock_keys import PERMIT, READER
+
 from kvclient._connection.manager import ConnectionManager
 from kvclient.api.keep_alive import CLOCK_CHECK_S
 from kvclient.errors import KvError
 from kvclient.model.keys import KeyRange
 from kvclient.model.results import KeyValue
-from kvclient.recipes._contenders import PERMIT, READER, is_contender, is_intact, may_be_contender
+from kvclient.recipes._contenders import is_contender, is_intact, may_be_contender
 from kvclient.recipes.informer import Entries, Informer, to_name
 
 # The copy receives every event of the queue. With fewer contenders than this, a client saves too few reads to pay for

@@ -4,22 +4,19 @@ The server keeps no list of locks. So the names of all keys under the prefix are
 recognized by their names. The values of only those keys are then read, at the same revision as the scan.
 """
 
-import re
 from collections import defaultdict
 from collections.abc import Sequence
-from typing import Final
 
+from kvcommon import lock_keys
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._connection import calls
 from kvclient._connection.manager import ConnectionManager
 from kvclient.api.reads import read_keys, reported_ranges
-from kvclient.model.keys import KeyRange, intersect, key_or_prefix, parts_within
+from kvclient.model.keys import KeyRange, intersect, key_or_prefix, parts_within, prefix_range
 from kvclient.model.reports import Contender
 from kvclient.model.results import KeyValue
-from kvclient.recipes.locks import find_queue, list_contenders
-
-_ENDS_IN_HEX: Final = re.compile(rb"/-?[0-9a-f]{1,16}\Z")  # every key of a lock ends in a lease id
+from kvclient.recipes.locks import list_contenders
 
 
 async def read_queues(
@@ -43,9 +40,9 @@ async def read_queues(
             page = await connections.run_unary(scan.next_page_call, None)
             revision = revision or page.revision
             for kv in await _with_leases(connections, list(scan.consume_page(page)), revision):
-                queue = find_queue(kv)
-                if queue and queue.key.startswith(prefix):
-                    keys_by_queue[queue].append(kv.key)
+                name = lock_keys.find_lock(kv.key, lease=kv.lease, version=kv.version)
+                if name and lock_keys.queue_prefix(name).startswith(prefix):
+                    keys_by_queue[prefix_range(lock_keys.queue_prefix(name))].append(kv.key)
 
     unreadable = []
     for queue in sorted(keys_by_queue):
@@ -70,7 +67,7 @@ async def _with_leases(connections: ConnectionManager, page: Sequence[KeyValue],
     etcd 3.7 omits the leases from such a page, and only a read of the values returns them. Values can be large, so they
     are read only if the page shows no lease although the server confirms that one of its keys has a lease.
     """
-    candidates = [kv for kv in page if _ENDS_IN_HEX.search(kv.key)]
+    candidates = [kv for kv in page if lock_keys.ENDS_IN_HEX.search(kv.key)]
     if not candidates or any(kv.lease for kv in page):
         return candidates
     has_no_lease = rpc.Compare(

@@ -1,8 +1,7 @@
 """Distributed locks and leader elections, compatible with etcd's `clientv3/concurrency` package.
 
-A *contender* is a client that holds the lock or waits for it. Each contender creates the key `NAME/<lease id in hex>`,
-attached to its lease. These keys, ordered by create revision, are the lock's *queue*. A crashed contender leaves the
-queue when its lease expires.
+A *contender* is a client that holds the lock or waits for it. Each contender has a key in the lock's *queue*, as
+`kvcommon.lock_keys` describes. A crashed contender leaves the queue when its lease expires.
 
 The first contender holds the lock, and its create revision is the fencing token. A waiter watches only the key just
 ahead of its own key, so a release wakes one waiter. An election is a lock whose key carries a value. A client
@@ -10,28 +9,20 @@ with many contenders for one lock follows the queue once for all of them (see `_
 
 Unrelated keys can lie under NAME/ too, such as the keys of the lock NAME/part. etcd's clients treat such keys as part
 of the queue and wait for them, but this client skips them.
-
-Except in an election, a contender stores a *description* of itself, such as its host and process id, as the value of
-its key. Two kinds of contender need that value for another purpose: the *reader* of a read-write lock, and the *permit*
-of a semaphore. Their keys hold the constant `READER` or `PERMIT`, by which other clients recognize them. They store the
-description in a second key on the same lease: `<key>/reader/<lease id>` or `<key>/one-of-<limit>/<lease id>`.
-
-These second keys end in the lease id, like the first keys. `decode_value` recognizes a lock's keys by that ending, and
-does not raise an error for their values, which need not be in the client's format. The web console's `leases.js` also
-reads these keys.
 """
 
 import asyncio
 import logging
 import math
 import os
-import re
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from types import EllipsisType
 from typing import Any, Final, Generic, Self
 
+from kvcommon import lock_keys
+from kvcommon.lock_keys import PERMIT, READER
 from kvproto.etcd import rpc_pb2 as rpc
 
 from kvclient._connection.calls import TXN_METHOD, Call, grant_operation, range_, strip_namespace
@@ -57,7 +48,7 @@ from kvclient.model.misuse import Reminder
 from kvclient.model.reports import Contender
 from kvclient.model.results import KeyValue, RangeResult, V
 from kvclient.model.values import Codec, UndecodableValue, decode_kv, encode_value
-from kvclient.recipes._contenders import LEASE_ID, PERMIT, READER, is_contender, is_intact
+from kvclient.recipes._contenders import is_contender, is_intact
 from kvclient.recipes._description import describe, format_holder
 from kvclient.recipes._put_once import put_once
 from kvclient.recipes._queue_cache import Contenders, QueueCache
@@ -70,7 +61,6 @@ logger = logging.getLogger(__name__)
 
 _HOLDERS_NAMED_MAX: Final = 5
 _KEYS_PER_WATCH: Final = 32  # a watch of one key costs about as much as the events of this many keys in a queue
-_DESCRIPTION_KEY = re.compile(rb"(?P<contender>.*)/(?:reader|one-of-(?P<limit>[0-9]{1,19}))/[0-9a-f]+", re.DOTALL)
 _LENIENT_TEXT = Codec[Any](encode=str.encode, decode=lambda raw: raw.decode(errors="backslashreplace"))
 
 
@@ -78,7 +68,7 @@ def reserved_range(name: Text, namespace: bytes) -> KeyRange:
     """Return the keys that belong to the lock, election or group `name`."""
     if not name:
         raise ValueError("a lock, election or group needs a non-empty name")
-    return prefix_range(namespace + to_bytes(name) + b"/")
+    return prefix_range(lock_keys.queue_prefix(namespace + to_bytes(name)))
 
 
 async def _first_contender(connections: ConnectionManager, queue: KeyRange, kvs: Iterable[KeyValue]) -> KeyValue | None:
@@ -124,28 +114,14 @@ async def _find_holder(connections: ConnectionManager, queue: KeyRange) -> KeyVa
     return holder
 
 
-def find_queue(kv: KeyValue) -> KeyRange | None:
-    """Return the key range of the lock to which a key may belong, or None if the key cannot belong to any lock.
-
-    A key belongs to a lock if it is the key of a holder or waiter, or the second key that stores its description. The
-    key's value is not used, so the caller need not have read it.
-    """
-    match = _DESCRIPTION_KEY.fullmatch(kv.key)
-    is_description = match and match["contender"].endswith(b"/%x" % kv.lease)
-    name, _, lease_id = (match["contender"] if match and is_description else kv.key).rpartition(b"/")
-    is_named_after_lease = kv.lease != 0 and lease_id == b"%x" % kv.lease
-    may_be_overwritten = kv.version > 1 and LEASE_ID.fullmatch(lease_id)
-    return reserved_range(name, b"") if name and (is_named_after_lease or may_be_overwritten) else None
-
-
 async def list_contenders(connections: ConnectionManager, queue: KeyRange, kvs: Sequence[KeyValue]) -> list[Contender]:
     """Return the contenders among a queue's keys, which must be sorted by create revision."""
     descriptions = {}
     limits = {}
     for kv in kvs:
-        if match := _DESCRIPTION_KEY.fullmatch(kv.key):
-            descriptions[match["contender"]] = kv.value
-            limits[match["contender"]] = int(match["limit"] or 1)
+        if match := lock_keys.DESCRIPTION_KEY.fullmatch(kv.key):
+            descriptions[match["key"]] = kv.value
+            limits[match["key"]] = int(match["limit"] or 1)
 
     contenders: list[Contender] = []
     is_blocked = False
@@ -156,8 +132,7 @@ async def list_contenders(connections: ConnectionManager, queue: KeyRange, kvs: 
         if contenders and not (is_shared and kv.value == contenders[0].kv.value):
             is_blocked = True
         # A semaphore's contender holds a permit if the number of contenders ahead of it is below its limit. Each
-        # contender records its own limit in the name of its description key, `<key>/one-of-<limit>/<lease id>`. If that
-        # key is missing, assume a limit of 1.
+        # contender records its own limit in the name of its description key. If that key is missing, assume 1.
         holds = not is_blocked and (kv.value != PERMIT or len(contenders) < limits.get(kv.key, 1))
         contenders.append(Contender(kv, descriptions.get(kv.key, b"") if is_shared else kv.value, holds))
     return contenders
@@ -232,10 +207,6 @@ class AsyncLock(AsyncLeaseHolder):
         self._name = name
         self._value = to_bytes(value)
         self._holder = holder if isinstance(holder, EllipsisType) else to_bytes(b"" if holder is None else holder)
-        # The role is `reader` for the read side of a read-write lock, `one-of-<limit>` for a semaphore's permit, and
-        # empty for a plain lock. A contender with a role stores its holder's description under a second key,
-        # `<key>/<role>/<lease id>`. A plain lock stores the description in its own key.
-        self._role = b""
         self._wait_s = to_wait_s(wait_s)
         self._lookahead = 1  # how many preceding contenders to pass to `_blockers`; 0 for all
         self._create_revision = 0  # the fencing token; 0 until the lock is first acquired
@@ -248,7 +219,7 @@ class AsyncLock(AsyncLeaseHolder):
 
     @property
     def _stored_key(self) -> bytes:
-        return self._queue.key + b"%x" % self.lease_id
+        return lock_keys.contender_key(self._queue.key, self.lease_id)
 
     @property
     def fencing_token(self) -> int:
@@ -434,8 +405,8 @@ class AsyncLock(AsyncLeaseHolder):
         key = self._stored_key
         values = {key: self._value}
         if description := describe(self._holder):
-            description_key = b"%s/%s/%x" % (key, self._role, self.lease_id) if self._role else key
-            values[description_key] = description
+            # A reader or a permit needs its first key's value for `READER` or `PERMIT`.
+            values[lock_keys.description_key(key, limit=self._lookahead) if self._value else key] = description
         return [rpc.PutRequest(key=key, value=value, lease=self.lease_id) for key, value in values.items()]
 
     async def _leave_queue(self, error: BaseException, *, wait_until: float, revoke_by: float) -> None:

@@ -12,12 +12,13 @@ from collections.abc import Callable, Sequence
 from types import EllipsisType, FrameType
 from typing import Any, Generic, NamedTuple, TypeVar
 
+from kvcommon.lock_keys import PERMIT, READER
+
 from kvclient._connection.manager import ConnectionManager
 from kvclient.model.arguments import Duration
 from kvclient.model.keys import Text
 from kvclient.model.misuse import require_in_effect
 from kvclient.model.results import KeyValue
-from kvclient.recipes._contenders import PERMIT, READER
 from kvclient.recipes.locks import AsyncLock
 
 L = TypeVar("L")  # the type of a permit: `AsyncLock`, or the blocking `Lock`
@@ -32,7 +33,6 @@ class _Permit(AsyncLock):
 
     def __init__(self, connections: ConnectionManager, name: Text, *, limit: int, **options: Any) -> None:
         super().__init__(connections, name, value=PERMIT, **options)
-        self._role = b"one-of-%d" % limit
         self._lookahead = limit
 
     def _blockers(self, ahead: Sequence[KeyValue]) -> Sequence[KeyValue]:
@@ -48,7 +48,6 @@ class _ReadLock(AsyncLock):
 
     def __init__(self, connections: ConnectionManager, name: Text, **options: Any) -> None:
         super().__init__(connections, name, value=READER, **options)
-        self._role = b"reader"
         self._lookahead = 0  # look at all earlier contenders, since any of them may be a writer
 
     def _blockers(self, ahead: Sequence[KeyValue]) -> Sequence[KeyValue]:

@@ -16,7 +16,7 @@ from kvstore.state.transactions.intervals import Interval
 
 _PAGE_KEYS: Final = 512
 # A reader or a permit keeps its description in a second key, which ends in the lease id like a contender's key. See
-# kvclient/recipes/locks.py.
+# kvcommon/lock_keys.py.
 _DESCRIPTION_PREFIX: Final = re.compile(rb"/[0-9a-f]{8,16}/(reader|one-of-[0-9]+)/\Z")
 
 

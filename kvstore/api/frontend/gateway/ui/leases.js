@@ -3,7 +3,7 @@
 // As in etcd, each contender for the lock or election NAME owns the key NAME/<its lease id in hexadecimal>. The
 // contender whose key was created first is the holder. A lock has several holders if they are readers of a read-write
 // lock, or permits of a semaphore. Each reader or permit stores its description in a second key, as
-// kvclient/recipes/locks.py explains.
+// kvcommon/lock_keys.py explains.
 //
 // `readable` lists the [start, end) key ranges that the user may read, and `END` sorts after every key.
 

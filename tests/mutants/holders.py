@@ -12,7 +12,6 @@ from kvclient.api.renewal import _Renewal
 from kvclient.recipes._queue_cache import Contenders
 from kvclient.recipes.group import AsyncGroupMember
 from kvclient.recipes.locks import AsyncLeadership, AsyncLock
-from kvclient.recipes.semaphore import _Permit
 from kvcommon.lock_keys import may_be_contender
 
 from tests.mutants.mutant import Edit, Mutant
@@ -88,7 +87,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "lets a holder take one permit too many",
-        Edit(_Permit._blockers, "len(ahead) == self._lookahead", "len(ahead) > self._lookahead"),
+        Edit(AsyncLock._blockers, "len(ahead) == self._limit", "len(ahead) > self._limit"),
         test=f"{_HOLDING}::test_semaphore_refuses_the_first_permit_beyond_its_limit",
     ),
     Mutant(

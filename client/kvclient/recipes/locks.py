@@ -198,6 +198,7 @@ class AsyncLock(AsyncLeaseHolder):
         ttl_s: Duration,
         wait_s: Duration | None,
         value: Text = b"",
+        limit: int = 1,
         holder: Text | EllipsisType | None = None,
         namespace: bytes = b"",
     ) -> None:
@@ -208,7 +209,7 @@ class AsyncLock(AsyncLeaseHolder):
         self._value = to_bytes(value)
         self._holder = holder if isinstance(holder, EllipsisType) else to_bytes(b"" if holder is None else holder)
         self._wait_s = to_wait_s(wait_s)
-        self._lookahead = 1  # how many preceding contenders to pass to `_blockers`; 0 for all
+        self._limit = limit  # how many contenders may hold the lock at once; 0 for a reader, which has no limit
         self._create_revision = 0  # the fencing token; 0 until the lock is first acquired
         self._cache: QueueCache | None = None  # set while this object is in the queue
 
@@ -406,7 +407,7 @@ class AsyncLock(AsyncLeaseHolder):
         values = {key: self._value}
         if description := describe(self._holder):
             # A reader or a permit needs its first key's value for `READER` or `PERMIT`.
-            values[lock_keys.description_key(key, limit=self._lookahead) if self._value else key] = description
+            values[lock_keys.description_key(key, limit=self._limit) if self._value else key] = description
         return [rpc.PutRequest(key=key, value=value, lease=self.lease_id) for key, value in values.items()]
 
     async def _leave_queue(self, error: BaseException, *, wait_until: float, revoke_by: float) -> None:
@@ -471,10 +472,10 @@ class AsyncLock(AsyncLeaseHolder):
 
     async def _wait_in_cache(self, cache: QueueCache, create_revision: int, wait_until: float, deadline: float) -> bool:
         """Do as `_wait_until_first`, with the client's copy of the queue. Return False if the copy cannot tell."""
-        was_blocked = cache.is_blocked(create_revision, limit=self._lookahead)
+        was_blocked = cache.is_blocked(create_revision, limit=self._limit)
         try:
             async with asyncio.timeout(None if wait_until == math.inf else wait_until - clock()):
-                await cache.wait_while_blocked(create_revision, limit=self._lookahead)
+                await cache.wait_while_blocked(create_revision, limit=self._limit)
         except TimeoutError:
             raise self._not_acquired() from None
         if not cache.has(self._stored_key, create_revision):
@@ -496,9 +497,9 @@ class AsyncLock(AsyncLeaseHolder):
     async def _wait_alone(self, create_revision: int, wait_until: float, deadline: float) -> None:
         """Do as `_wait_until_first`, by reading the queue and watching the contenders just ahead."""
         is_first_look = True
-        # Read this contender's keys and the keys of the `_lookahead` contenders ahead of it. Each contender has up to
+        # Read this contender's keys and the keys of the `_limit` contenders ahead of it. Each contender has up to
         # two keys: its key in the queue, and possibly a key for its description. A limit of 0 reads all keys.
-        limit = 2 * (self._lookahead + 1) if self._lookahead else 0
+        limit = 2 * (self._limit + 1) if self._limit else 0
         while is_first_look or clock() < wait_until:
             call = _by_create_revision(self._queue, "DESCEND", limit=limit, up_to=create_revision)
             answer_by = deadline if is_first_look else wait_until
@@ -517,12 +518,12 @@ class AsyncLock(AsyncLeaseHolder):
 
             self._require_own_key_first(kvs)
             is_page_full = len(page.kvs) == limit
-            if is_page_full and len(ahead) < self._lookahead:
+            if is_page_full and len(ahead) < self._limit:
                 limit = 0  # unrelated keys took up part of the page, so more contenders may follow
                 continue
 
-            if self._lookahead:
-                ahead = ahead[: self._lookahead]
+            if self._limit:
+                ahead = ahead[: self._limit]
             blockers = self._blockers(ahead)
             if not blockers:
                 return
@@ -560,9 +561,13 @@ class AsyncLock(AsyncLeaseHolder):
         """Return the contenders to wait for. If there are none, the lock is acquired.
 
         At least one of the returned contenders must leave before the lock can be acquired. `ahead` holds the preceding
-        contenders, nearest first. Semaphores and read locks override this method.
+        contenders, nearest first, but no more than `_limit`. `Contenders.blocks` applies the same rule to a client's
+        copy of the queue.
         """
-        return ahead
+        if len(ahead) == self._limit:
+            return ahead
+        # Only contenders of one kind share the lock: a reader waits for a writer, and a permit for a plain lock.
+        return [contender for contender in ahead if contender.value != self._value][:1]
 
     async def _wait_for_change(self, blockers: Sequence[KeyValue], page: RangeResult, *, deadline: float) -> None:
         """Wait until one of `blockers` changes after `page` was read. May return early, so the caller must check."""

@@ -1,14 +1,13 @@
 """Semaphores and read-write locks, which use the wait queue of `kvclient.recipes.locks`.
 
-Each holder or waiter, called a *contender*, has a key in that queue. These recipes differ from a lock only in
-`_blockers`, which selects the earlier contenders that a new contender must wait for. No contender overtakes its
-blockers, so both recipes are fair, and a writer is not starved by readers. `QueueCache.is_blocked` applies the same
-rules to a client's copy of the queue.
+These recipes differ from a lock only in the `limit` of their `AsyncLock`, which decides the earlier holders and waiters
+that a newcomer must wait for. Nobody overtakes those, so both recipes are fair, and a writer is not starved by readers.
 """
 
 import asyncio
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
+from functools import partial
 from types import EllipsisType, FrameType
 from typing import Any, Generic, NamedTuple, TypeVar
 
@@ -18,41 +17,9 @@ from kvclient._connection.manager import ConnectionManager
 from kvclient.model.arguments import Duration
 from kvclient.model.keys import Text
 from kvclient.model.misuse import require_in_effect
-from kvclient.model.results import KeyValue
 from kvclient.recipes.locks import AsyncLock
 
 L = TypeVar("L")  # the type of a permit: `AsyncLock`, or the blocking `Lock`
-
-
-class _Permit(AsyncLock):
-    """One permit of a semaphore.
-
-    It is granted once fewer than `limit` contenders are ahead of it in the queue. If a different kind of contender,
-    such as a plain lock of the same name, is ahead of it, the permit also waits for that contender to leave.
-    """
-
-    def __init__(self, connections: ConnectionManager, name: Text, *, limit: int, **options: Any) -> None:
-        super().__init__(connections, name, value=PERMIT, **options)
-        self._lookahead = limit
-
-    def _blockers(self, ahead: Sequence[KeyValue]) -> Sequence[KeyValue]:
-        if len(ahead) == self._lookahead:
-            return ahead
-        # A plain lock of the same name shares this queue, and a permit must wait for it.
-        locks = [contender for contender in ahead if contender.value != PERMIT]
-        return locks[:1]
-
-
-class _ReadLock(AsyncLock):
-    """The read side of a read-write lock. It is granted once no writer is ahead."""
-
-    def __init__(self, connections: ConnectionManager, name: Text, **options: Any) -> None:
-        super().__init__(connections, name, value=READER, **options)
-        self._lookahead = 0  # look at all earlier contenders, since any of them may be a writer
-
-    def _blockers(self, ahead: Sequence[KeyValue]) -> Sequence[KeyValue]:
-        writers = [contender for contender in ahead if contender.value != READER]
-        return writers[:1]
 
 
 class _Holding(NamedTuple):
@@ -135,7 +102,7 @@ class AsyncSemaphore:
     def __init__(self, connections: ConnectionManager, name: Text, limit: int, **lock_options: Any) -> None:
         if not isinstance(limit, int) or limit < 1:
             raise ValueError(f"limit must be a positive integer, not {limit!r}")
-        self._new_permit: Callable[[], AsyncLock] = lambda: _Permit(connections, name, limit=limit, **lock_options)
+        self._new_permit = partial(AsyncLock, connections, name, value=PERMIT, limit=limit, **lock_options)
         self._new_permit()  # checks the arguments
         self._connections = connections
         self._held: HeldPermits[AsyncLock] = HeldPermits(asyncio.current_task)
@@ -189,7 +156,7 @@ class AsyncReadWriteLock:
 
     def read(self) -> AsyncLock:
         """Create a read lock, which waits only for the writers that arrived before it."""
-        return _ReadLock(self._connections, self._name, **self._options)
+        return AsyncLock(self._connections, self._name, value=READER, limit=0, **self._options)
 
     def write(self) -> AsyncLock:
         """Create a write lock, which waits for all earlier readers and writers.

@@ -28,7 +28,11 @@ from kvclient.model.transaction import TXN_OPERATIONS_MAX
 from kvclient.shared.backoff import BACKGROUND_PATIENCE_S
 from kvclient.shared.clock import monotonic
 
-_LEASES_MIN: Final = 100  # fewer leases cost little, and do not share requests
+# Fewer leases cost little, and do not share requests. Neither way can replace the other:
+# - With 300 locks, a renewal and its key check cost the client 1.6 ms of CPU time alone, and 0.7 ms if shared.
+# - A lease of 10 s survives answers that take 4.5 s on its own stream. If it tries the shared stream first, it is lost
+#   once they take 3.5 s. Giving the shared stream the retries of `renewal` costs a quarter more CPU time.
+_LEASES_MIN: Final = 100
 _COLLECT_S: Final = 0.05  # how long a key check waits for other checks to join its transaction
 
 

@@ -28,8 +28,11 @@ from kvclient.model.results import KeyValue
 from kvclient.recipes._contenders import is_contender, is_intact, may_be_contender
 from kvclient.recipes.informer import Entries, Informer, to_name
 
-# The copy receives every event of the queue. With fewer contenders than this, a client saves too few reads to pay for
-# those events, and a thousand such clients would each follow the whole queue.
+# A client with fewer contenders keeps no copy, and each of them waits in `AsyncLock._wait_alone`. Neither way can
+# replace the other, because each has a cost that grows with the square of the queue's length:
+# - 500 tasks of one client make the server examine 277,000 keys without a copy, and 560 with a copy.
+# - 200 clients with one waiter each receive 1,200 keys without copies. With copies, they receive 61,000 keys, and use
+#   four times the CPU time.
 _CONTENDERS_MIN: Final = 16
 
 

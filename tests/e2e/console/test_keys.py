@@ -29,7 +29,7 @@ pytestmark = pytest.mark.e2e
 def client(browser):
     """One store for all tests in a browser, each of which uses a prefix of its own."""
     with (
-        InProcessCluster(nodes=1, host_whitelist=REMOTE_HOST, **TIMING) as cluster,
+        InProcessCluster(nodes=1, host_whitelist=REMOTE_HOST, insecure=True, **TIMING) as cluster,
         Client(cluster.endpoints, timeout=60) as client,
     ):
         yield client

@@ -11,6 +11,7 @@ from kvclient import Client, Compacted, PermissionDenied
 import kvstore
 from kvstore.admin.check import check_backup
 from kvstore.admin.quorum_loss import salvage
+from kvstore.admin.restore import write_backup
 from kvstore.state.database.connection import open_state
 from kvstore.state.store import Store
 from tests.e2e.clusters import kv_admin
@@ -85,7 +86,8 @@ def test_directory_after_a_crash(files, node, keeps_state):
 
 
 def test_replaying_the_whole_log_gives_the_stored_state_hash(files):
-    stored = (files / "data/state.db").rename(files / "stored.db")
+    stored = files / "stored.db"
+    write_backup((files / "data/state.db").rename(files / "state.db"), stored)
     Store(open_state(files / "data/state.db")).close()
     salvage(files / "data", files / "replayed.db")
     assert check_backup(files / "replayed.db").hash == check_backup(stored).hash

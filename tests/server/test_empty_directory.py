@@ -15,7 +15,7 @@ import pytest
 from kvclient import KvError
 
 from kvstore.acceptor_log.errors import DirectoryUnusable
-from kvstore.admin.restore import hold_for_restore, restore
+from kvstore.admin.restore import hold_for_restore, restore, write_backup
 from tests.virtual.faulty import FaultyCluster
 from tests.waiting import until
 
@@ -149,7 +149,8 @@ async def test_failed_restore_is_no_permission_to_replace_a_member(tmp_path: Pat
 async def test_restored_directories_need_no_init_file(tmp_path: Path, has_init_file: bool) -> None:
     async with running(tmp_path, require_init=True) as cluster:
         await cluster.terminate(1, 2, 3)
-        backup = Path(shutil.copy(cluster.node_dir(1) / "state.db", tmp_path / "backup.db"))
+        backup = tmp_path / "backup.db"
+        write_backup(Path(shutil.copy(cluster.node_dir(1) / "state.db", tmp_path)), backup)
         await unmount(cluster, 1, 2, 3)
         await assert_waiting(cluster, 1, 2, 3)  # a restore that fails early leaves the directories like this
         for node_id in (1, 2, 3):

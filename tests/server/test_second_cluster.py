@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from kvclient import KvError
 
-from kvstore.admin.restore import hold_for_restore, restore
+from kvstore.admin.restore import hold_for_restore, restore, write_backup
 from kvstore.server.startup.refusals import ClusterMismatch
 from tests.virtual.cluster import VirtualCluster
 
@@ -65,7 +65,8 @@ async def test_restored_first_node_starts_once_the_old_members_have_stopped(tmp_
     async with VirtualCluster(tmp_path, nodes=1) as cluster:
         await grow(cluster, by=2)
         await cluster.terminate(1)
-        backup = Path(shutil.copy(cluster.node_dir(1) / "state.db", tmp_path / "backup.db"))
+        backup = tmp_path / "backup.db"
+        write_backup(Path(shutil.copy(cluster.node_dir(1) / "state.db", tmp_path)), backup)
         await lose_disks(cluster, 1)
         with hold_for_restore(cluster.node_dir(1)):
             restore(backup, cluster.node_dir(1))

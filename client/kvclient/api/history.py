@@ -50,7 +50,6 @@ from kvclient.model.keys import (
     KeyRange,
     Text,
     key_or_prefix,
-    parts_within,
     prefix_range,
     single_key,
     to_bytes,
@@ -518,16 +517,13 @@ class History(Generic[V]):
 
     async def _changes_elsewhere(self, revision: int) -> list[Difference[bytes]]:
         """Return what `revision` did to the other permanent keys that the user may read. Only a delete has an `old`."""
-        everything = prefix_range(b"")
-        start, end = self._keys.key, self._keys.range_end or self._keys.key + b"\0"
-        around = [KeyRange(everything.key, start)] if start > everything.key else []
-        around += [KeyRange(end, NO_END)] if end != NO_END else []
-        readable = await readable_ranges(self._connections) or [everything]
-
+        # A range that includes our own keys has an event in `revision`, so its replay needs no progress notification.
         events = []
-        for keys in (part for side in around for part in parts_within(side, readable)):
+        for keys in await readable_ranges(self._connections) or [prefix_range(b"")]:
             with suppress(PermissionDenied):  # etcd does not say what the user of a certificate may read
                 events += (await self._replay(revision, revision, other_keys=keys))[0]
+        start, end = self._keys.key, self._keys.range_end or self._keys.key + b"\0"
+        events = [event for event in events if event.key < start or (end != NO_END and event.key >= end)]
 
         olds = {}
         if deleted := sorted(event.key for event in events if event.kv is None):

@@ -29,7 +29,7 @@ def test_text_to_bytes():
     assert to_bytes("caf\udce9") == b"caf\xe9"
     with pytest.raises(UnicodeEncodeError):
         to_bytes("\ud800")
-    with pytest.raises(TypeError, match="not int$"):
+    with pytest.raises(TypeError, match=r"not int$"):
         to_bytes(1)
 
 

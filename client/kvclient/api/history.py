@@ -46,9 +46,9 @@ from kvclient.errors import (
 from kvclient.model.arguments import Duration, Moment
 from kvclient.model.changes import Change, Diff, Difference, Plan, decode_difference, differs, is_leased
 from kvclient.model.keys import (
-    NO_END,
     KeyRange,
     Text,
+    contains,
     key_or_prefix,
     prefix_range,
     single_key,
@@ -522,8 +522,8 @@ class History(Generic[V]):
         for keys in await readable_ranges(self._connections) or [prefix_range(b"")]:
             with suppress(PermissionDenied):  # etcd does not say what the user of a certificate may read
                 events += (await self._replay(revision, revision, other_keys=keys))[0]
-        start, end = self._keys.key, self._keys.range_end or self._keys.key + b"\0"
-        events = [event for event in events if event.key < start or (end != NO_END and event.key >= end)]
+        own_keys = KeyRange(self._keys.key, self._keys.range_end or self._keys.key + b"\0")
+        events = [event for event in events if not contains(own_keys, event.key)]
 
         olds = {}
         if deleted := sorted(event.key for event in events if event.kv is None):

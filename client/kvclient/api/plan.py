@@ -33,7 +33,7 @@ from kvclient.errors import (
     TooExpensive,
 )
 from kvclient.model.changes import Difference, Plan, differs, is_leased, split_into_steps
-from kvclient.model.keys import NO_END, KeyRange, prefix_range, single_key, to_printable
+from kvclient.model.keys import KeyRange, contains, prefix_range, single_key, to_printable
 from kvclient.model.results import KeyValue, RangeResult
 from kvclient.model.transaction import TXN_OPERATIONS_MAX
 from kvclient.shared.clock import monotonic
@@ -229,11 +229,11 @@ class Planner:
 
         async for item in self._compare(revision):
             key = self._reader.namespace + item.key
-            if new_key_guard and item.old and _contains(self._scope, key):
+            if new_key_guard and item.old and contains(self._scope, key):
                 new_key_guard.add_key(key, is_leased=bool(item.old.lease))
             was_modified = overwrite_since is not None and _mod_revision(item) > overwrite_since
             is_written = (differs(item) or was_modified) and not is_leased(item)
-            if not (empty_range and _contains(empty_range, key)):
+            if not (empty_range and contains(empty_range, key)):
                 self._add_guard(guards, item, is_blind=is_blind and is_written)
             if is_written:
                 writes.append(item)
@@ -535,10 +535,6 @@ def require_permanent(reader: KeyReader, kv: KeyValue) -> None:
             "make it permanent with a put, delete it, or leave it out"
         )
         raise KeyHasLease(code=Code.FAILED_PRECONDITION, message=message, endpoint=reader.endpoint)
-
-
-def _contains(keys: KeyRange, key: bytes) -> bool:
-    return keys.key <= key and (keys.range_end == NO_END or key < keys.range_end)
 
 
 def _key_and_new_value(item: Difference[bytes]) -> tuple[bytes, bytes]:

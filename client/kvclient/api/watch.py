@@ -268,9 +268,8 @@ class _WatchTask:
         self._state_changed = asyncio.Event()  # set on creation, on each batch and on termination
         self._batch_consumed = asyncio.Event()
 
-        self._stream: tuple[Stream[Connection], str] | None = (
-            None  # the stream that has accepted the watch, and its endpoint
-        )
+        # The stream that has accepted the watch, and its endpoint.
+        self._stream: tuple[Stream[Connection], str] | None = None
         self._server_version: str | None = None  # fetched when `request_progress` first needs it
         self._pid = os.getpid()
         self._task = connections.spawn(self._run())

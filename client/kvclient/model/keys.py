@@ -75,6 +75,11 @@ def to_printable(raw: bytes) -> str:
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in text)
 
 
+def contains(keys: KeyRange, key: bytes) -> bool:
+    """Return whether `key` is in `keys`, which must have a `range_end`."""
+    return keys.key <= key and (keys.range_end == NO_END or key < keys.range_end)
+
+
 def parts_within(wanted: KeyRange, ranges: Iterable[KeyRange]) -> list[KeyRange]:
     """Return the parts of `wanted` that `ranges` cover, in key order and without overlaps."""
     parts: list[KeyRange] = []
